@@ -14,6 +14,7 @@ from urllib.parse import unquote
 import grpc
 from msgspec.structs import replace
 
+from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, Throttled, TiflowError
 from tiflow.rpc import status
 from tiflow.security import guest
@@ -27,7 +28,7 @@ AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
 FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
 STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
-USER = "tiflow-user-bin"  #: name of a caller that has no identity, in UTF-8
+USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 UPLOADS_MAX = 32
 KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
@@ -47,11 +48,12 @@ class Connections:
     def __init__(self, credentials: Credentials, addresses: Iterable[str]) -> None:
         self.uses_tls = isinstance(credentials, Tls)
         self._credentials = credentials
-        self._ports = tuple({address.rpartition(":")[2] for address in addresses})
+        self._ports = tuple({address_port(address) for address in addresses if address})
         self.by_proof = lru_cache(KNOWN_MAX)(self._by_proof)
 
     def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
-        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`."""
+        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`
+        and `LocalKey.identify`."""
         if not self.uses_tls:
             agent = metadata.get("user-agent", "")
             return self.by_proof(agent) if MARK in agent else None
@@ -134,7 +136,7 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 @lru_cache(KNOWN_MAX)
 def host_of(peer: str) -> str:
     """Return the host of a peer such as `ipv4:HOST:PORT` or `ipv6:%5BHOST%5D:PORT`."""
-    return unquote(peer).partition(":")[2].rpartition(":")[0].strip("[]")
+    return address_host(unquote(peer).partition(":")[2])
 
 
 def printable(text: bytes | str) -> str:

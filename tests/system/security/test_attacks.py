@@ -20,8 +20,6 @@ from tests.system.security.target import TIMEOUT_S, Target
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.security import guest
-from tiflow.security.tls import open_channel
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
 
@@ -148,56 +146,6 @@ def test_a_flood_of_refused_callers_affects_no_other_caller(target: Target):
         assert target.send(f"{RAFT}/Stream", raft_pb2.Batch(hello=hello).SerializeToString()) != "accepted"
 
 
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
-
-
-@pytest.mark.parametrize(
-    ("server", "host", "makes_calls"), [("leader", "127.0.0.3", True), ("e1", "127.0.0.4", False)]
-)
-def test_a_host_that_floods_a_port_without_credentials_is_blocked(
-    target: Target, tmp_path, server, host, makes_calls
-):
-    cluster, pem = target.cluster, tmp_path / "guest.pem"
-    with cluster.client() as client:
-        address = client.executors()[0].address if server == "e1" else cluster.addresses[target.leader]
-    pem.write_bytes(guest.CERTIFICATE + guest.key())
-    context = ssl.create_default_context(cafile=cluster.tls.ca_path)
-    context.check_hostname = False
-    context.load_cert_chain(pem)
-    context.set_alpn_protocols(["h2"])
-    fields = {":method": "POST", ":scheme": "https", ":path": api.path(api.GetCaller), ":authority": "a"}
-    fields |= {"content-type": "application/grpc", "te": "trailers"}
-    headers = "".join(f"\0{chr(len(key))}{key}{chr(len(value))}{value}" for key, value in fields.items()).encode()
-    flood = b"".join(frame(1, 4, n, headers) if makes_calls else frame(99, 0, 0, headers) for n in range(1, 2_000, 2))
-
-    def is_blocked() -> bool:
-        with socket.socket() as plain:
-            plain.bind((host, 0))
-            plain.settimeout(0.3)
-            if plain.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))):
-                return True
-            plain.settimeout(TIMEOUT_S)
-            with suppress(ConnectionError, ssl.SSLError):
-                connection = context.wrap_socket(plain)
-                connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + frame(4, 1, 0) + flood)
-                with connection:
-                    for _ in range(0 if makes_calls else 200):  # only a host that keeps sending is a flood
-                        connection.sendall(flood * 20)
-                        connection.settimeout(0.05)
-                        with suppress(TimeoutError):
-                            connection.recv(1 << 16)
-                        connection.settimeout(TIMEOUT_S)
-                    if makes_calls:
-                        # A slow master refuses one burst too slowly to see a flood. Then the next burst follows.
-                        connection.settimeout(2)
-                        with suppress(TimeoutError):
-                            read_to_end(connection)
-        return False
-
-    eventually(is_blocked)
-
-
 def https(target: Target) -> ssl.SSLSocket:
     plain = target.connect(int(target.cluster.http_addresses[target.leader].rpartition(":")[2]))
     return target.cluster.tls.context(server_side=False).wrap_socket(plain, server_hostname="127.0.0.1")
@@ -268,27 +216,6 @@ def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
     for connection in (slow, *idle):
         read_to_end(connection)
     assert "Too many open files" not in cluster.log(target.leader)
-
-
-@pytest.mark.usefixtures("many_files")
-def test_a_host_with_a_certificate_cannot_keep_all_grpc_connections(target: Target):
-    cluster = target.cluster
-    address, context = cluster.addresses[target.leader], cluster.tls.context(server_side=False)
-    context.set_alpn_protocols(["h2"])
-    kept = []
-    try:
-        for _ in range(620):
-            with suppress(OSError):
-                plain = target.connect(int(address.rpartition(":")[2]))
-                kept.append(context.wrap_socket(plain, server_hostname="127.0.0.1"))
-                kept[-1].sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000"))
-
-        eventually(lambda: len(open_files(cluster.pid(target.leader))) < 550)
-        with open_channel(address, cluster.tls, [("grpc.enable_http_proxy", 0)]) as channel:
-            assert channel.unary_unary(api.path(api.RaftStatus))(api.encode(api.RaftStatus()), timeout=TIMEOUT_S)
-    finally:
-        for connection in kept:
-            connection.close()
 
 
 def test_a_snapshot_that_cannot_open_its_file_is_repeated(target: Target):

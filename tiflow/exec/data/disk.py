@@ -3,12 +3,13 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 import structlog
 
 from tiflow.config.executor import RetentionConfig
 from tiflow.exec.data import logs
+from tiflow.exec.linux import task_user
 
 CHECK_S = 0.5
 PRUNE_S = 60.0
@@ -41,6 +42,25 @@ def missing_bytes(data_dir: str, reserve_bytes: int) -> int:
     return int(reserve_bytes * RECOVERED) - free if free < reserve_bytes else 0
 
 
+def used_bytes(directory: str, uid: int) -> int:
+    """Return the disk space that the files of a directory take, in bytes."""
+    with task_user.file_access(uid):
+        return sum(_sizes(directory))
+
+
+def _sizes(directory: str) -> Iterator[int]:
+    directories = [directory]
+    while directories:
+        try:
+            with os.scandir(directories.pop()) as entries:
+                for entry in entries:
+                    yield entry.stat(follow_symlinks=False).st_blocks * 512
+                    if entry.is_dir(follow_symlinks=False):
+                        directories.append(entry.path)
+        except OSError:  # removed meanwhile
+            continue
+
+
 class DiskMonitor:
     """Checks the disk and prunes logs. `on_change(problem)` is called when the health changes; `running` returns the
     jobs that may write logs."""
@@ -71,7 +91,7 @@ class DiskMonitor:
             await asyncio.sleep(CHECK_S)
 
     def check(self) -> None:
-        problem = disk_problem(self._data_dir, self._retention.disk_reserve_bytes, unhealthy=bool(self._problem))
+        problem = disk_problem(self._data_dir, self._retention.disk_reserve.bytes, unhealthy=bool(self._problem))
         if problem != self._problem:
             self._problem = problem
             if problem:
@@ -81,7 +101,7 @@ class DiskMonitor:
             self._on_change(problem)
 
     async def _prune(self) -> None:
-        older_than_s, bytes_max = time.time() - self._retention.logs_age_s, self._retention.logs_bytes_max
+        older_than_s, bytes_max = time.time() - self._retention.logs_age.seconds, self._retention.logs_size.bytes
         removed, self.logs_bytes = await asyncio.to_thread(
             logs.prune, self._data_dir, older_than_s, bytes_max, set(self._running())
         )

@@ -129,7 +129,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         restore_note=command.reason,
         spec_bytes=command.spec_bytes,
     )
-    add_job(draft, with_deadlines(job, state.now_ms))
+    add_job(draft, with_deadlines(job, state.now_ms), "restored")
 
 
 def spec_size(spec: JobSpec) -> int:

@@ -1,0 +1,140 @@
+"""The handlers of the requests about the masters and the cluster as a whole: status, transfer, upgrade and hold."""
+
+import asyncio
+import os
+from collections import Counter
+
+from tiflow import __version__
+from tiflow.base.values import normal_address
+from tiflow.errors import InvalidArgument
+from tiflow.master.api.storage import StorageService
+from tiflow.master.context import Context
+from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
+from tiflow.master.sessions.leases import margin_s
+from tiflow.master.views.jobs import executor_state
+from tiflow.raft.api import NodeStatus
+from tiflow.rpc import api
+from tiflow.sched.state.commands import (
+    FORMAT,
+    SetHold,
+)
+from tiflow.security.principal import Caller
+from tiflow.spec.upgrade import pending_upgrade
+from tiflow.spec.views import (
+    ClusterInfo,
+    MasterInfo,
+    MetadataInfo,
+    PeerInfo,
+)
+from tiflow.store.local import Store
+
+CLOCKS_SHOWN_MAX = 10  #: executors whose clocks differ most
+
+
+class MasterService:
+    def __init__(self, context: Context, storage: StorageService, blob_store: Store, timer: UpgradeTimer) -> None:
+        self._context = context
+        self._proposer = context.proposer
+        self._raft = context.raft
+        self._storage = storage
+        self._blob_store = blob_store
+        self.upgrade = Upgrade(context.raft, context.machine, context.proposer, timer, self.ask_masters)
+
+    async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
+        return self._context.config.results.store
+
+    async def raft_status(self, request: api.RaftStatus, caller: Caller) -> list[MasterInfo]:
+        """Return the status of this master or of all masters, ordered by name."""
+        return await self.ask_masters() if request.all else [self._own_status()]
+
+    async def ask_masters(self) -> list[MasterInfo]:
+        """Return the status of all masters, ordered by name."""
+        masters = await self._context.other_masters.statuses()
+        masters.append(self._own_status())  # last, so that it is the newest
+        return sorted(masters, key=lambda master: master.name)
+
+    def _own_status(self) -> MasterInfo:
+        difference = self._context.comparison.difference
+        executors = sorted(self._context.executor_clocks_ms().items(), key=lambda item: -abs(item[1]))
+        return _master_info(
+            self._raft.status(),
+            name=self._context.config.name,
+            http_address=self._context.config.http_addr,
+            differs="" if difference is None else str(difference),
+            marks=tuple((mark.revision, mark.digest) for mark in self._context.state.marks),
+            missing=self._storage.missing(),
+            restoring=self._context.restoring,
+            format=FORMAT,
+            auth=self._context.identity.auth,
+            data_bytes=self._blob_store.size_bytes(),
+            leaders=tuple(self._raft.leaders),
+            finalize_in_ms=self.upgrade.timer.left_ms(),
+            clock_at_ms=self._context.clocks.own.now_ms(),
+            master_clocks_ms=self._context.clocks.offsets_ms(),
+            executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),
+        )
+
+    async def raft_transfer(self, request: api.RaftTransfer, caller: Caller) -> MasterInfo:
+        leader = await self._raft.transfer(self._member_name(request.to))
+        return MasterInfo(leader.name, leader.address, role="leader", term=self._raft.term)
+
+    def _member_name(self, wanted: str) -> str | None:
+        """Return the name of a member given by address. Only a master itself knows its `--name`."""
+        if not wanted:
+            return None
+        found = [member.name for member in self._context.replica.members if wanted in (member.name, member.address)]
+        if not found:
+            known = ", ".join(member.address for member in self._context.replica.members)
+            raise InvalidArgument(f"{wanted} is not a master; use one of these addresses: {known}")
+        return found[0]
+
+    async def finalize_upgrade(self, request: api.FinalizeUpgrade, caller: Caller) -> int:
+        return await self.upgrade.finalize(caller.name)
+
+    async def hold_cluster(self, request: api.HoldCluster, caller: Caller) -> None:
+        masters = tuple(normal_address(address, "new-masters") for address in request.new_masters)
+        margin_ms = round(margin_s(request.duration_ms / 1_000) * 1_000)
+        await self._proposer.propose(SetHold(request.duration_ms + margin_ms, masters))
+
+    async def raft_snapshot(self, request: api.RaftSnapshot, caller: Caller) -> int:
+        return await self._raft.snapshot()
+
+    async def cluster_status(self, request: api.ClusterStatus, caller: Caller) -> ClusterInfo:
+        state = await self._context.read()
+        leader = self._context.reading_leader
+        sessions = leader.sessions if leader else {}
+        jobs, pruned, archived = state.job_counts(), state.pruned_total, sum(state.archived_jobs.counts.values())
+        executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
+        hold = leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None
+        revision, masters = state.revision, await self.ask_masters()
+        return ClusterInfo(
+            cluster_id=self._raft.cluster_id,
+            revision=revision,
+            format=state.format,
+            masters=tuple(masters),
+            upgrade=pending_upgrade(state.format, masters),
+            hold=hold,
+            executors=dict(sorted(executors.items())),
+            jobs=jobs,
+            pruned=pruned,
+            archived=archived,
+            metadata=MetadataInfo(**self._storage.status()),
+        )
+
+
+def _master_info(node: NodeStatus, **more: object) -> MasterInfo:
+    """Combine the status of Raft with `more` fields."""
+    fields = {name: getattr(node, name) for name in MasterInfo.__struct_fields__ if hasattr(node, name)}
+    fields |= {
+        "leader": node.leader or "",
+        "peers": tuple(
+            PeerInfo(peer.name, peer.match_index, peer.lag, peer.connected, peer.last_contact_ms)
+            for peer in node.peers
+        ),
+        "disk": node.disk.state,
+        "disk_free_bytes": node.disk.free_bytes,
+        "disk_reserve_bytes": node.disk.reserve_bytes,
+        "version": __version__,
+        "pid": os.getpid(),
+    }
+    return MasterInfo(**fields | more)
