@@ -74,7 +74,6 @@ __all__ = [
     "MasterInfo",
     "MemberInfo",
     "MemberReply",
-    "MoveInfo",
     "NotFound",
     "OutcomeUnknown",
     "PermissionDenied",

@@ -43,7 +43,6 @@ from tiflow.spec.views import (
     JobStory,
     MasterInfo,
     MemberReply,
-    MoveInfo,
     ProjectInfo,
     ScheduleInfo,
     SecretInfo,
@@ -286,8 +285,6 @@ class Client:
         and masters can no longer go back to the previous release."""
     def backup(self) -> AsyncGenerator[bytes]:
         """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""
-    async def move_metadata(self, to: str, on_progress: Callable[[MoveInfo], object] = lambda progress: None) -> None:
-        """Move archived jobs and checkpoints while jobs run, and wait until the cluster uses the new place."""
     async def hold(
         self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 15.0
     ) -> HoldInfo:

@@ -168,9 +168,7 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
         "revision": state.revision,
         "jobs": len(state.jobs),
         "executors": len(state.executors),
-        "archive_and_checkpoints": "included"
-        if state.storage.place == "masters"
-        else f"not included: {'in a database'}",
+        "archive_and_checkpoints": "included",
     }
 
 

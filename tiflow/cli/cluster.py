@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.terminal import size
 from tiflow.cli.backup import restore, save, verify
 from tiflow.cli.command import Command, Group, only_on_linux
 from tiflow.cli.connection import connect
@@ -32,12 +33,12 @@ def cluster() -> None:
 
 @cluster.command(reads=True)
 def status() -> int:
-    """Show the masters, the metadata database, backups, an upgrade and a hold in detail.
+    """Show the masters, the archive, the metadata database, backups, an upgrade and a hold in detail.
 
     `tiflow status` has executors, jobs and all that is wrong. The exit code is 1 if the cluster cannot schedule.
 
-    "behind" is the number of revisions that the metadata database lacks. Scheduling does not need the database, and
-    the masters write these revisions when it is available again.
+    "behind" is the number of changes that the metadata database lacks. Scheduling does not need the database, and
+    the leader writes these changes when it is available again.
 
     \b
     Example: tiflow cluster status --master-addrs ip0:10240
@@ -81,9 +82,8 @@ class _BackupCommand(Command):
 def backup(file: Path) -> None:
     """Back up the running cluster to FILE.
 
-    The backup contains jobs, schedules, projects and executors, and also archived jobs and checkpoints, unless these
-    are in a database. `tiflow cluster backup verify FILE` checks it. For scheduled backups, see [backup] in the
-    settings of the masters.
+    The backup contains jobs, schedules, projects and executors, and also archived jobs and checkpoints.
+    `tiflow cluster backup verify FILE` checks it. For scheduled backups, see [backup] in the settings of the masters.
 
     `tiflow cluster restore` creates a new cluster from FILE. To move a cluster, stop its masters and use `tiflow raft
     backup`.
@@ -178,6 +178,7 @@ def _show(info: "ClusterInfo") -> None:
             ("upgrade", _upgrade(info)),
             *(_hold_fields(info.hold) if info.hold else ()),
             ("archived jobs", info.archived or ""),
+            ("archive", _archive(info)),
             ("metadata", _metadata(info)),
             ("database", database.url),
             ("error", database.error),
@@ -200,9 +201,15 @@ def _upgrade(info: "ClusterInfo") -> str:
     )
 
 
+def _archive(info: "ClusterInfo") -> str:
+    storage = info.metadata
+    parts = [f"{size(storage.archive_bytes)} of {size(storage.archive_bytes_max)}", storage.archive_error]
+    parts += [f"{master.name} is still copying {master.missing} items" for master in info.masters if master.missing]
+    return "; ".join(filter(None, parts))
+
+
 def _metadata(info: "ClusterInfo") -> str:
     database = info.metadata
-    if database.place != "masters":
-        return f"{database.state}, at revision {database.revision}, {database.behind} behind"
-    lacking = [f"{master.name} is still copying {master.missing} items" for master in info.masters if master.missing]
-    return "; ".join([f"{database.state}, on the masters", *lacking])
+    if not database.url:
+        return "no database"
+    return f"{database.state}, at revision {database.revision}, {database.behind} behind"

@@ -333,10 +333,8 @@ class Cluster:
             return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *sandbox]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
-        database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
-        metadata = ["--metadata-url", f"sqlite:///{database}"] if database.exists() else []
         config = ["--config", self.master_config] if self.master_config else []
-        return ["master", *config, *own, "--http-addr", child.http, "--finalize-after", "0s", *peers, *metadata]
+        return ["master", *config, *own, "--http-addr", child.http, "--finalize-after", "0s", *peers]
 
     def _log_path(self, child: Child) -> Path:
         return self.directory / f"{child.name}.log"
@@ -374,7 +372,7 @@ def _directory(data_dir: str | None, temporary: bool, stack: ExitStack) -> Path:
 def _delete_cluster(directory: Path) -> None:
     """Delete only the files of the cluster, because the directory may also contain files of the user."""
     for path in directory.iterdir():
-        if not re.fullmatch(r"[me]\d+(\.log)?|metadata\.db.*", path.name):
+        if not re.fullmatch(r"[me]\d+(\.log)?", path.name):
             continue
         if path.is_dir() and not path.is_symlink():
             remove_tree(str(path))
@@ -388,8 +386,7 @@ def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack
     logs = [directory / f"{child.name}.log" for child in children]
     for log in logs:
         log.touch()
-    for path in (*logs, *directory.glob("metadata.db*")):
-        path.chmod(0o600)
+        log.chmod(0o600)
     mode = directory.stat().st_mode
     with suppress(PermissionError):  # it belongs to another user; the executors report it if tasks cannot pass
         directory.chmod(mode | 0o011)

@@ -38,7 +38,7 @@ COMMANDS = {
     "cluster": ("tiflow.cli.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
     "raft": ("tiflow.cli.raft:raft", "Inspect and manage the Raft group of the masters."),
     "doctor": ("tiflow.cli.doctor:doctor", "Check the cluster and its machines; write a bug report."),
-    "metadata": ("tiflow.cli.metadata:metadata", "Inspect, migrate and move the metadata database."),
+    "metadata": ("tiflow.cli.metadata:metadata", "Inspect and migrate the metadata database."),
     "config": ("tiflow.cli.config:config", "Save clusters as contexts, and switch between them."),
     "token": ("tiflow.cli.token:token", "Create, list and revoke tokens."),
     "whoami": ("tiflow.cli.token:whoami", "Show your name, role and projects."),

@@ -1,4 +1,4 @@
-"""`tiflow metadata`: the database that stores the history of jobs."""
+"""`tiflow metadata`: the database that mirrors all jobs."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.command import Group, only_on_linux
-from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, print_data, print_fields
 
 if TYPE_CHECKING:
@@ -23,7 +22,7 @@ url_options = (
 
 @click.group(cls=Group)
 def metadata() -> None:
-    """Inspect, migrate and move the metadata database.
+    """Inspect and migrate the metadata database.
 
     Masters migrate it automatically when they start. Use this command to check it, or before a downgrade.
 
@@ -48,7 +47,7 @@ def migrate(config: str | None, url: str | None, to: str, *, sql: bool) -> None:
 
     \b
     Example, before a downgrade of tiflow:
-      tiflow metadata migrate --url mysql+pymysql://tiflow:secret@db/tiflow --to 0001
+      tiflow metadata migrate --url mysql+pymysql://tiflow:secret@db/tiflow --to 1
     """
     only_on_linux()
     from tiflow.meta import schema
@@ -92,33 +91,6 @@ def status(config: str | None, url: str | None) -> int:
     return 0 if version == newest else 1
 
 
-@metadata.command()
-@click.option(
-    "--to",
-    required=True,
-    metavar="masters|URL",
-    envvar="TIFLOW_METADATA_URL",
-    help="The masters, or an empty MySQL database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`).",
-)
-def move(to: str) -> None:
-    """Move archived jobs and checkpoints between the masters and a database, while jobs run.
-
-    No master has to be restarted. Checkpoints wait during the last step. If the move fails, nothing has changed. It
-    continues after Ctrl-C, unless the leader changes; the same command shows its progress again.
-
-    \b
-    Example: tiflow metadata move --to mysql+pymysql://tiflow:secret@db/tiflow
-    and back: tiflow metadata move --to masters
-    """
-    client = connect()
-    client.move_metadata(
-        to, lambda done: echo(f"copied {done.jobs:,} archived jobs, {done.checkpoints:,} checkpoints", err=True)
-    )
-    info = client.cluster_status().metadata
-    if not print_data(info):
-        echo(f"archived jobs and checkpoints are {f'in {info.url}' if info.url else 'on the masters'}")
-
-
 @contextmanager
 def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
     """Open the database. Its errors become TiflowErrors."""
@@ -132,11 +104,11 @@ def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
     if url is None and config is None:
         raise InvalidArgument("no database given; use --url URL or --config FILE")
     if not (url := url or load_master(config).metadata.url):
-        raise InvalidArgument(f"{config}: names no database; `tiflow cluster status` shows where the metadata is")
+        raise InvalidArgument(f"{config}: names no database; set [metadata] url, or use --url URL")
     engine = open_engine(url)
     try:
         yield engine
-    except (sa.exc.SQLAlchemyError, schema.NewerSchema) as error:
+    except (sa.exc.SQLAlchemyError, schema.UnknownSchema) as error:
         raise schema.refuse(error) from error
     finally:
         engine.dispose()

@@ -1,7 +1,7 @@
 """The methods of the client that manage masters and executors."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
 from msgspec.structs import asdict, replace
@@ -22,7 +22,7 @@ from tiflow.spec.executors import STATES, by_name, find, matches
 from tiflow.spec.health import diagnose, leader_of
 from tiflow.spec.overview import ClusterOverview, Dashboard
 from tiflow.spec.upgrade import check_ready, pending_upgrade
-from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
+from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo
 
 OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
 TASKS_PER_PAGE = 1_000
@@ -230,20 +230,6 @@ class ClusterMethods:
         """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""
         with closing(self._masters.stream(api.BackupCluster, limit_s=None)) as parts:
             yield from parts
-
-    def move_metadata(self, to: str, on_progress: Callable[[MoveInfo], object] = lambda progress: None) -> None:
-        """Move archived jobs and checkpoints while jobs run, and wait until the cluster uses the new place.
-
-        Args:
-            to: "masters", or the URL of an empty database: mysql+pymysql://USER:PASSWORD@HOST/DATABASE.
-            on_progress: Called about once per second.
-
-        Raises:
-            InvalidArgument, FailedPrecondition: The move is not possible or has failed. Nothing has changed.
-        """
-        check_type("to", to, str)
-        while not (progress := self._masters.call(api.MoveMetadata(to))).done:
-            on_progress(progress)
 
     def hold(self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 15.0) -> HoldInfo:
         """Let executors keep their tasks even if all masters stop. Check `unconfirmed` of the result before that.

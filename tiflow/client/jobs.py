@@ -286,7 +286,7 @@ class JobMethods(ClusterMethods):
 
         Args:
             id: The job id.
-            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
+            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: the newest job with this id.
         """
         self._change(api.DeleteJob(id, uid), done_if=NotFound)
 

@@ -82,7 +82,6 @@ from tiflow.spec.views import JobStory as JobStory
 from tiflow.spec.views import MasterInfo as MasterInfo
 from tiflow.spec.views import MemberInfo as MemberInfo
 from tiflow.spec.views import MemberReply as MemberReply
-from tiflow.spec.views import MoveInfo as MoveInfo
 from tiflow.spec.views import ProjectInfo as ProjectInfo
 from tiflow.spec.views import RunInfo as RunInfo
 from tiflow.spec.views import ScheduleInfo as ScheduleInfo

@@ -62,12 +62,21 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
 
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    url: str = ""  #: SQLAlchemy URL; "": the masters store archived jobs and checkpoints
+    url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs and their checkpoints; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
     active_results_bytes_max: int = 2 << 30  #: see `master.result_limit`; 0: unlimited
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
+
+
+class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """When archived jobs expire from the masters."""
+
+    #: time from the end of a job
+    keep: Annotated[Duration, Between("0s", "3650d")] = Duration("30d")
+    #: approximate size of all archived jobs with their checkpoints; above it, succeeded jobs expire first
+    size_max: Annotated[Size, Between("1B", "1024TiB")] = Size("4GiB")
 
 
 class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -134,6 +143,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     http: HttpConfig = HttpConfig()
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
+    archive: ArchiveConfig = ArchiveConfig()
     data: DataConfig = DataConfig()
     backup: BackupConfig = BackupConfig()
     traces: TracesConfig = TracesConfig()
@@ -240,8 +250,8 @@ def metadata_warning(config: MasterConfig) -> str | None:
     if len(hosts) <= 1 or not config.metadata.url.startswith("sqlite"):
         return None
     return (
-        f"metadata.url is SQLite, but the masters are on {len(hosts)} hosts: jobs lose their history and their "
-        "checkpoints if the leader changes; run `tiflow metadata move --to masters`, and remove the setting"
+        f"metadata.url is SQLite, but the masters are on {len(hosts)} hosts: each leader would write its own "
+        "incomplete file; use a MySQL database, or remove the setting"
     )
 
 

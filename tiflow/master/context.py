@@ -131,7 +131,7 @@ class Context:
             return self.machine.state
         _ = self.leader
         await self.raft.barrier(start)
-        _ = self.leader  # a move of the metadata ends a `Leader` within its term, and without one there is no archive
+        _ = self.leader  # the `Leader` may have ended during the barrier, and without one there is no archive
         return self.machine.state
 
     async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:

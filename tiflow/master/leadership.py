@@ -10,7 +10,6 @@ from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.handlers import Services
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.takeover import lead_unless_data_is_lost, take_over
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.traces import Trace, Traces
@@ -23,16 +22,12 @@ log = structlog.get_logger()
 
 
 class Leadership:
-    """With `restore`, a new cluster takes over the jobs in the metadata database. `export` sends a trace to the
-    collector, if tracing is configured."""
+    """`export` sends a trace to the collector, if tracing is configured."""
 
-    def __init__(
-        self, context: Context, services: Services, export: Callable[[Trace], None] | None, *, restore: bool
-    ) -> None:
+    def __init__(self, context: Context, services: Services, export: Callable[[Trace], None] | None) -> None:
         self._context = context
         self._services = services
         self._export = export
-        self._restore = restore
         self._raft = context.raft
         self._roles: asyncio.Queue[tuple[str, int]] = asyncio.Queue()  #: changes of the role, with their terms
 
@@ -58,41 +53,32 @@ class Leadership:
                     await self._raft.transfer()
 
     async def _lead(self, term: int) -> None:
-        context = self._context
-        await lead_unless_data_is_lost(
-            context.config,
-            self._raft.cluster_id,
-            context.machine,
-            lambda: self._lead_term(term),
-            restore=self._restore,
-        )
-
-    async def _lead_term(self, term: int) -> None:
         while self._raft.is_leader and self._raft.term == term:
             self._context.proposer.begin_term()
-            try:
-                await self._prepare()
-            except (Unavailable, OutcomeUnknown) as error:
-                log.info("leadership_ended", term=term, reason=str(error))
-            else:
-                with self._services.storage.opened(term) as archive:
+            async with contextlib.AsyncExitStack() as stack:
+                try:
+                    archive = await self._prepare(term, stack)
+                except (Unavailable, OutcomeUnknown) as error:
+                    log.info("leadership_ended", term=term, reason=str(error))
+                else:
                     await self._run_leader(term, archive)
             await asyncio.sleep(LEAD_RETRY_S)
 
-    async def _prepare(self) -> None:
-        """Do what must be done before the first request of a term. Raises Unavailable, OutcomeUnknown."""
+    async def _prepare(self, term: int, stack: contextlib.AsyncExitStack) -> Archive:
+        """Do what must be done before the first request of a term. Return the archive, whose loops run until `stack`
+        is left. Raises Unavailable, OutcomeUnknown."""
         context = self._context
         await self._services.masters.upgrade.set_first_format()
         context.restoring = True
         try:
-            await take_over(context.config, self._raft, context.machine, context.proposer, wanted=self._restore)
+            archive = await stack.enter_async_context(self._services.storage.leading(term))
             if any(not history.id for history in context.state.histories):
                 await context.proposer.propose_internal(MarkState())
-            await self._services.storage.decide()
             await self._services.open_join.decide()
             await context.secrets.fetch_keys()
         finally:
             context.restoring = False
+        return archive
 
     async def _run_leader(self, term: int, archive: Archive) -> None:
         """Lead until the leadership is lost."""
@@ -103,6 +89,6 @@ class Leadership:
         leader = Leader(term, context.replica, archive, context.secrets, context.comparison, traces)
         context.set_leader(leader, archive)
         try:
-            await first(leader.run(), self._services.storage.lead(archive), self._services.masters.upgrade.run())
+            await first(leader.run(), self._services.masters.upgrade.run())
         finally:
             context.set_leader(None)

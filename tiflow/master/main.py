@@ -22,8 +22,6 @@ from tiflow.master.api.open_join import OpenJoinService
 from tiflow.master.api.storage import StorageService
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.peers import Peers
-from tiflow.master.archive.rows import metadata_url
-from tiflow.master.archive.values import Values
 from tiflow.master.auth import founding
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.audit_files import AuditFiles
@@ -48,8 +46,6 @@ from tiflow.master.server.metrics import Monitoring
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.servers import Servers
 from tiflow.meta.archive_file import ArchiveFile
-from tiflow.meta.tables import open_engine
-from tiflow.meta.value_files import ValueFiles
 from tiflow.raft.api import Member
 from tiflow.raft.consensus.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
@@ -96,13 +92,13 @@ def run(config: MasterConfig, *, restore: bool = False) -> int:
 
 
 async def _serve(config: MasterConfig, *, restore: bool) -> int:
-    master = _Master(config)
+    master = _Master(config, restore=restore)
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-    _check_settings(master.context, restore=restore)
+    _check_settings(master.context)
     async with contextlib.AsyncExitStack() as stack:
-        await master.start(stack, restore=restore)
+        await master.start(stack)
         await stopping.wait()
         log.info("master_stopping")
     return 0
@@ -111,7 +107,7 @@ async def _serve(config: MasterConfig, *, restore: bool) -> int:
 class _Master:
     """The parts of a master, in the order of the layers of `tiflow.master`."""
 
-    def __init__(self, config: MasterConfig) -> None:
+    def __init__(self, config: MasterConfig, *, restore: bool) -> None:
         prepare_data_dir(config.data_dir)
         check_same_peers(config)
         first_start = founding.prepare(config)
@@ -125,15 +121,13 @@ class _Master:
         raft_config = _raft_config(config, members)
         directory = Path(raft_config.data_dir)
         peers = Peers(others, channels, lambda: raft.cluster_id)
-        self._copy = ArchiveCopy(ArchiveFile(directory), machine, peers)
-        # twice the reserve, so that large checkpoints do not stop the log
-        self._values = Values(ValueFiles(directory, 2 * config.raft.disk_reserve_bytes), machine, peers)
-        raft: RaftNode = RaftNode(raft_config, machine, security=identity.credentials, external=self._copy)
+        copy = ArchiveCopy(ArchiveFile(directory), machine, peers)
+        raft: RaftNode = RaftNode(raft_config, machine, security=identity.credentials, external=copy)
         clocks = Clocks(SystemClock(), raft, others, channels)
         proposer = Proposer(raft, machine, clocks)
         replica = Replica(config, raft_config.name, members, raft, machine, proposer, clocks, channels)
         other_masters = OtherMasters(replica)
-        comparison = Comparison(replica, other_masters, self._copy.after_replaced_state)
+        comparison = Comparison(replica, other_masters, copy.after_replaced_state)
         self._upgrade_timer = UpgradeTimer(directory, machine, clocks.own, config.raft.finalize_after)
 
         # who may call
@@ -151,8 +145,7 @@ class _Master:
         blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve_bytes)
         blob_store = Store(f"master {config.name}", blob_files)
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
-        names = tuple(member.name for member in members)
-        storage = StorageService(config, raft, machine, proposer, clocks, self._copy, self._values, names)
+        storage = StorageService(replica, copy, directory, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
         self._feed = Feed(machine, context.archived, self._feed_status)
@@ -167,13 +160,13 @@ class _Master:
         authenticator.ask_leader = lambda token: self._ask(Authenticate(token))
         self._servers = Servers(context, gate, self._requests, self._monitoring)
 
-    async def start(self, stack: contextlib.AsyncExitStack, *, restore: bool) -> None:
+    async def start(self, stack: contextlib.AsyncExitStack) -> None:
         """Start all parts. Leaving `stack` stops them."""
         context, config = self.context, self.context.config
         export = None
         if config.traces.endpoint:
             export = stack.enter_context(_exporting(config.traces.endpoint, context.replica.name))
-        leadership = Leadership(context, self._services, export, restore=restore)
+        leadership = Leadership(context, self._services, export)
 
         # check the ports first, so that errors are reported before the log is opened and an election begins
         web_listener = metrics_listener = None
@@ -191,7 +184,7 @@ class _Master:
         await context.raft.start()
         stack.push_async_callback(context.raft.stop)
         self._upgrade_timer.update()
-        self._values.open()
+        self._services.storage.open()
         await self._holder.store.open()
         stack.push_async_callback(self._services.read_relay.channels.close)
         stack.push_async_callback(context.channels.close)
@@ -228,8 +221,7 @@ class _Master:
         yield context.comparison.run()
         yield context.clocks.run()
         yield context.secrets.run()
-        yield self._copy.run()
-        yield self._values.run()
+        yield self._services.storage.run()
         yield self._holder.run()
         yield self._feed.run()
         yield self._monitoring.run()
@@ -250,10 +242,9 @@ class _Master:
         return Status(leader, self._monitoring.lag_ms, self.context.unhealthy_executors())
 
 
-def _check_settings(context: Context, *, restore: bool) -> None:
-    """Warn about settings that are risky. Raises InvalidArgument for settings that cannot work."""
+def _check_settings(context: Context) -> None:
+    """Warn about settings that are risky."""
     config = context.config
-    open_engine(metadata_url(config)).dispose()  # reports an invalid URL now; does not connect
     if (warning := metadata_warning(config)) is not None:
         log.warning("metadata_not_shared", reason=warning)
     if config.executor_groups and not config.results.store:
@@ -261,8 +252,6 @@ def _check_settings(context: Context, *, restore: bool) -> None:
         log.warning("results_not_shared", reason=reason)
     if alone := alone_warning([member.address for member in context.replica.members]):
         log.warning("not_highly_available", reason=alone)
-    if restore and not config.metadata.url:
-        raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
 

@@ -43,7 +43,9 @@ def read_records(connection: sa.Connection, uids: Sequence[int]) -> list[JobReco
     def rows(table: sa.Table) -> Iterable[Any]:
         return connection.execute(sa.select(table).where(table.c.uid.in_(uids)).order_by(*table.primary_key))
 
-    jobs = {row["uid"]: JobRow(**row) for row in connection.execute(JOBS.select().where(JOBS.c.uid.in_(uids))).mappings()}
+    jobs = {
+        row["uid"]: JobRow(**row) for row in connection.execute(JOBS.select().where(JOBS.c.uid.in_(uids))).mappings()
+    }
     bodies = read_archives(connection, uids)
     events, saved = defaultdict(list), defaultdict(list)
     for row in rows(JOB_EVENTS):

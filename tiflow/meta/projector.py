@@ -1,8 +1,9 @@
 """Keeps the metadata database up to date with the masters, while this master is the leader.
 
-The projector is level-triggered: the database stores its position, and the source returns what has changed since then.
-There is no outbox that could be lost. An outage, a change of the leader, a new and empty database, and a database that
-was reverted to a backup are all the same case: the projector reads the position and continues from there.
+The projector is level-triggered: the database stores its position, and the source returns what has changed since
+then. There is no outbox that could be lost. An outage, a change of the leader, a new and empty database, and a
+database that was reverted to a backup are all the same case: the projector reads the position and continues from
+there.
 """
 
 import asyncio
@@ -133,9 +134,9 @@ class Projector:
             # overwriting it would destroy the only copy.
             self._ahead = found
             raise ForeignWriter(
-                f"the database is at revision {found.revision}, which the masters (now at {masters.revision}) had not "
-                "reached: they were restored from an older state; give them a new database, or restore them from "
-                "this one (--restore-from-metadata)"
+                f"the database is at revision {found.revision}, which the masters (now at {masters.revision}) had "
+                "not reached: they were restored from an older state; give them a new database, or restore them "
+                "from this one (--restore-from-metadata)"
             )
         if found.revision < self.position.revision or found.archived < self.position.archived:
             self.revert_note = (

@@ -1,4 +1,4 @@
-"""Reads jobs from the archive of a master or from the metadata database. All functions block: call them in a thread."""
+"""Reads jobs from the archive of a master or from the metadata database. All functions block."""
 
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -12,12 +12,10 @@ from tiflow.errors import Unavailable
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS, saved_of
 from tiflow.meta.records import EventRow, JobRow
 from tiflow.meta.tables import (
-    JOB_ARCHIVES,
     JOB_CHECKPOINTS,
     JOB_EVENTS,
     JOBS,
     PROJECTION,
-    TABLES_OF_A_JOB,
     TERMINAL,
     UNFINISHED,
     reason,
@@ -26,8 +24,8 @@ from tiflow.meta.writer import chunks, read_archives
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, Saved
 from tiflow.sched.state.snapshot import decode_state
-from tiflow.spec.views import Checkpoint
 from tiflow.spec.job_filter import STATES, JobFilter
+from tiflow.spec.views import Checkpoint
 
 LIMIT_MAX = 1_000
 ARCHIVE_BYTES_MAX = 16 << 30  #: maximum size of an unpacked archive; a larger one is corrupt

@@ -55,7 +55,6 @@ from tiflow.spec.views import (
     JobUpdate,
     MasterInfo,
     MemberReply,
-    MoveInfo,
     PoolInfo,
     ProjectInfo,
     ScheduleInfo,
@@ -707,13 +706,6 @@ class BackupCluster(Request[bytes], frozen=True):
     streams = True
     state_only: bool = False  #: without the archive and the large checkpoints
     as_file: bool = False  #: whether the parts only have to be concatenated; such a stream cannot start over
-
-
-class MoveMetadata(Request[MoveInfo], frozen=True):
-    """Begin to move archived jobs and checkpoints, or return the progress of that. Repeat it until it is done."""
-
-    right = Right(ADMIN)
-    to: Text  #: "masters", or the URL of a database
 
 
 # ---- machines. A process that does not answer has an `error`

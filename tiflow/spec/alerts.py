@@ -7,7 +7,7 @@ from tiflow.base.values import is_local_address
 from tiflow.spec.health import diagnose, master_warnings
 from tiflow.spec.overview import Alert, ClusterOverview, Problem
 from tiflow.spec.upgrade import obstacles, pending_upgrade
-from tiflow.spec.views import HoldInfo, UpgradeInfo
+from tiflow.spec.views import HoldInfo, MetadataInfo, UpgradeInfo
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
 #: by the state of a problem: the verb, and the commands for one and for all
@@ -15,6 +15,7 @@ _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
+    "stopped": ("cannot continue after the restore", "job get", "job list --state Paused"),
     "failed": ("failed", "job errors", "job list --state Failed"),
     "failing": ("is failing", "job errors", "job list --state Running"),
     "waiting": ("waits", "job explain", "job list"),
@@ -43,6 +44,13 @@ def describe_upgrade(upgrade: UpgradeInfo) -> str:
     return "; ".join(filter(None, (f"to format {upgrade.format}, not finalized", obstacles(upgrade))))
 
 
+def describe_backlog(database: MetadataInfo) -> str:
+    text = f"{database.behind:,} changes and {database.lag_s:,} s"
+    if database.refused:
+        text += f", and has rejected {database.refused:,} of the jobs"
+    return text
+
+
 def _masters(overview: ClusterOverview) -> Iterator[Alert]:
     silent = f"the leader does not answer {overview.answered_by}" if overview.stale else ""
     if trouble := diagnose(overview.masters) or silent:
@@ -53,10 +61,15 @@ def _masters(overview: ClusterOverview) -> Iterator[Alert]:
 
 def _storage(overview: ClusterOverview) -> Iterator[Alert]:
     database = overview.metadata
-    if database.state == "unavailable" or database.error:
-        what = "is down" if database.state == "unavailable" else "has an error"
-        text = f"the metadata database {what}; jobs run, but are not archived: {database.error}"
+    if database.archive_error:
+        text = f"the archive of the leader has an error: {database.archive_error}"
+        yield Alert(WARNING, "archive", text, "tiflow cluster status")
+    if database.state == "unavailable":
+        text = f"the metadata database is down; jobs run, but none expire from the masters: {database.error}"
         yield Alert(WARNING, "metadata", text.removesuffix(": "), "tiflow cluster status")
+    elif database.has_backlog:
+        text = f"the metadata database has a backlog of {describe_backlog(database)}; these jobs do not expire"
+        yield Alert(WARNING, "metadata", text, "tiflow cluster status")
     if database.backup_error:
         yield Alert(
             WARNING, "backup", f"the last backup failed: {database.backup_error}", "tiflow cluster backup FILE"

@@ -11,8 +11,9 @@ class Problem(Struct, frozen=True):
 
     kind: str  #: job, executor, schedule or data
     name: str  #: id of the job, or name of the executor, the schedule or the project
-    #: failed, failing, waiting, unhealthy or gone; blocked for a schedule that could not start; for data,
-    #: degraded (too few copies) or lost (none)
+    #: failed, failing, waiting, unhealthy or gone; stopped for a job that cannot continue after a restore from the
+    #: metadata database; blocked for a schedule that could not start; for data, degraded (too few copies) or lost
+    #: (none)
     state: str
     reason: str  #: details
     #: end of a failed job or gone executor; submission or newest step of another job; time of the run
@@ -63,7 +64,8 @@ class Alert(Struct, frozen=True):
     """A line of `tiflow status`: what is wrong, and what to type next."""
 
     level: str  #: critical (the cluster cannot schedule), warning or info
-    topic: str  #: masters, executors, metadata, backup, joining, hold, upgrade, versions, or a `Problem.state`
+    #: masters, executors, archive, metadata, backup, joining, hold, upgrade, versions, or a `Problem.state`
+    topic: str
     text: str  #: what is wrong
     command: str  #: a command line that shows more, or helps
     at_ms: Millis | None = None  #: as in `Problem`

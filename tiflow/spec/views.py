@@ -464,25 +464,26 @@ class MasterInfo(Struct, frozen=True):
 
 
 class MetadataInfo(Struct, frozen=True):
-    """The state of the metadata database, as seen by the leader."""
+    """The state of the archive, of the metadata database and of backups, as seen by the leader."""
 
-    state: str = ""  #: available, unavailable or starting; "" without a leader
-    url: str = ""  #: URL without its password
+    state: str = ""  #: of the database: available, unavailable or starting; "" without a database or a leader
+    url: str = ""  #: URL of the database, without its password
     revision: int = 0
-    behind: int = 0  #: revisions that the database does not have yet
-    error: str = ""
+    behind: int = 0  #: changes that the database does not have yet
+    lag_s: int = 0  #: time since the database last had all changes, at most since the leader was elected
+    refused: int = 0  #: jobs that the database rejects
+    error: str = ""  #: why the database cannot be updated
     note: str = ""  #: what the database lacks although it is up to date; "" if nothing is known
-    place: str = ""  #: where archived jobs and checkpoints are stored: masters or database
+    archive_bytes: int = 0  #: approximate size of the archived jobs on each master
+    archive_bytes_max: int = 0  #: size above which archived jobs expire
+    archive_error: str = ""  #: why the leader cannot write its archive, or what the archive has lost
     backup_at_ms: Millis = 0  #: time of the newest scheduled backup; 0 if there is none
     backup_error: str = ""  #: why the last scheduled backup has failed
 
-
-class MoveInfo(Struct, frozen=True):
-    """The progress of `Client.move_metadata`."""
-
-    done: bool = False  #: whether the cluster uses the new place
-    jobs: int = 0  #: archived jobs that were copied so far
-    checkpoints: int = 0  #: checkpoints that were copied so far
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the database lacks so much that it needs attention. The Prometheus rules have the same limits."""
+        return self.lag_s > 60 or self.behind > 10_000 or self.refused > 0
 
 
 class UpgradeInfo(Struct, frozen=True):

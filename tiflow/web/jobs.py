@@ -231,7 +231,7 @@ async def list_events(call: Call) -> Events:
 
 
 async def list_checkpoints(call: Call) -> Checkpoints:
-    call.master.allow_stale(False)  # only the leader reads them from a database
+    call.master.allow_stale(False)  # only the leader reads them
     found = await call.ask(
         api.ListCheckpoints(api.Holder(call.path["id"]), "", call.position(str, ""), call.query.size)
     )

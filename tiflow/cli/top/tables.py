@@ -19,7 +19,9 @@ LAST_CELLS = (0, 0, 0, 20, 20, 20, 40)  #: by `Column.optional`: what such a col
 STYLES: dict[str, Style] = {
     **dict.fromkeys(("Running", "alive"), "good"),
     **dict.fromkeys(("Created", "Pausing", "Paused", "Canceling", "draining", "drained", "waiting"), "warn"),
-    **dict.fromkeys(("Failed", "failed", "failing", "unhealthy", "gone", "blocked", "lost", "degraded"), "bad"),
+    **dict.fromkeys(
+        ("Failed", "failed", "failing", "unhealthy", "gone", "blocked", "stopped", "lost", "degraded"), "bad"
+    ),
     "Canceled": "dim",
 }
 _ACTIVITY = {"Running": 0, "Canceling": 1, "Pausing": 1, "Created": 2, "Paused": 3}

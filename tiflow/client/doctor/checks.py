@@ -12,7 +12,7 @@ from tiflow.spec.executors import by_name
 from tiflow.spec.health import diagnose
 from tiflow.spec.upgrade import obstacles
 
-BEHIND_MAX = 10_000  #: entries or revisions, as in the alerts
+BEHIND_MAX = 10_000  #: entries, as in the alerts
 TOKEN_WARN_MS = 86_400_000
 GONE_WARN_MS = 3_600_000
 
@@ -148,13 +148,20 @@ def metadata(facts: Facts) -> Iterator[Result]:
             yield Result("metadata", UNKNOWN, facts.leader_error)
         return
     store = facts.cluster.metadata
-    place = f"the database {store.url}" if store.url else "the archive on the masters"
-    remedy = "check the database server, and [metadata] url" if store.url else "see the log of the leader"
-    if store.state == "unavailable" or store.error:
-        text = f"{place} is {store.state}: {store.error}"
-        yield Result("metadata", FAIL, text, f"{remedy}; jobs still run, but are not archived")
-    elif store.state != "available" or store.note or store.behind > BEHIND_MAX:
-        text = f"{place} is {store.state}, {store.behind} revisions behind" + f": {store.note}" * bool(store.note)
+    place = f"the database {store.url}"
+    if store.archive_error:
+        yield Result(
+            "metadata", FAIL, f"the archive has an error: {store.archive_error}", "see the log of the leader"
+        )
+    elif not store.url:
+        yield Result("metadata", OK, "the archive on the masters is available")
+    elif store.state == "unavailable":
+        remedy = "check the database server, and [metadata] url; jobs still run, but none expire from the masters"
+        yield Result("metadata", FAIL, f"{place} is unavailable: {store.error}", remedy)
+    elif store.state != "available" or store.note or store.has_backlog:
+        text = f"{place} is {store.state}, {store.behind} changes behind"
+        if store.note:
+            text += f": {store.note}"
         yield Result("metadata", WARN, text, "see `tiflow cluster status` and the runbooks")
     else:
         yield Result("metadata", OK, f"{place} is available")

@@ -141,7 +141,6 @@ class Services:
             api.GetOverview: self.overview.get_overview,
             api.GetStatus: self.status.get_status,
             api.WatchEvents: self.events.watch_events,
-            api.MoveMetadata: self.storage.move_metadata,
             api.BackupCluster: self.storage.backup_cluster,
             api.ReadArchive: self.storage.read_archive,
             api.WriteValue: self.storage.write_value,

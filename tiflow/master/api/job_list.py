@@ -1,4 +1,4 @@
-"""Pages of the list of jobs, from the state and the archive."""
+"""Pages of the list of jobs, from the state, the archive and the metadata database."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
+from tiflow.master.archive.mirror import Mirror
 from tiflow.master.views.jobs import archived_info, job_info
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.meta.queries import History
@@ -42,11 +43,16 @@ async def list_jobs(
             return JobPage((), counts=state.job_counts(projects))
     search = _Search(state, wanted, min(request.limit or 100, LIST_MAX))
     page = await search.in_state(request.before_uid)
-    if archive is not None and archive.has_jobs and search.ended_states:
+    if archive is not None and search.ended_states:
+        mirror, missing = archive.mirror_of_expired, "archived"
         try:
-            page = await search.with_archived(page, archive, request.before_uid)
+            if archive.has_jobs:
+                page = await search.with_archived(page, archive, request.before_uid)
+            missing = "expired"
+            if mirror is not None:
+                page = await search.with_archived(page, mirror, request.before_uid)
         except Unavailable as error:
-            warning = f"archived jobs are missing: {error}"
+            warning = f"{missing} jobs are missing: {error}"
     return JobPage(page.jobs, page.next, warning, state.job_counts(projects))
 
 
@@ -59,8 +65,8 @@ class _Search:
     async def in_state(self, before_uid: int) -> JobPage:
         return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
 
-    async def with_archived(self, page: JobPage, archive: Archive, before_uid: int) -> JobPage:
-        """Add the archived jobs that belong into a page. Raises Unavailable."""
+    async def with_archived(self, page: JobPage, archive: Archive | Mirror, before_uid: int) -> JobPage:
+        """Add the archived or expired jobs that belong into a page. Raises Unavailable."""
         wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
         indexed = self.ended_states[0] if len(self.ended_states) == 1 else ""
         if not wanted.has_only_states or 1 < len(self.ended_states) < len(JOB_TERMINAL):
@@ -70,7 +76,7 @@ class _Search:
             )
             if last > page.next:
                 page = JobPage(tuple(job for job in page.jobs if job.uid >= last), last)
-        query = partial(History.list_jobs, limit=size, state=indexed, ended_only=True, like=wanted)
+        query = partial(History.list_jobs, limit=size, state=indexed, like=wanted)
         while rows := await archive.read(partial(query, before_uid=before_uid, after_uid=max(0, page.next - 1))):
             known = {job.uid for job in page.jobs}  # a job may move in either direction between the reads
             found = filter(None, (self._archived(row) for row in rows if row.uid not in known))

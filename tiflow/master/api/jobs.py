@@ -15,7 +15,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.watch import Watch
-from tiflow.master.archive.archive import DatabaseArchive
+from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.redaction import shown_spec, shown_steps
 from tiflow.master.context import Context, job_not_found
 from tiflow.master.leader.leader import Leader
@@ -119,12 +119,10 @@ class JobService:
 
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
         """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
-        Raises AlreadyExists, Unavailable. While a database is down, the id counts as free."""
+        Raises AlreadyExists, Unavailable."""
         job_id, archive, known = command.spec.id, self._context.archive, self._context.state.archived_jobs
         is_unknown = not is_new_id(job_id, self._proposer.wall_ms()) if is_generated_id(job_id) else known.lacks_ids
         if not is_unknown or archive is None or not archive.has_jobs:
-            return None
-        if isinstance(archive, DatabaseArchive) and not archive.projector.available:
             return None
         found = await archive.with_id(job_id)
         for job, token in found.items():
@@ -167,6 +165,8 @@ class JobService:
         waiting += preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
         explanations = await self._explain(job) if leader else []
         waiting += [one.summary for one in explanations]
+        if job.restore_note and job.paused:
+            waiting.append(f"the restore from the metadata database has paused it: {job.restore_note}")
         self._context.record_wait(request.waiter, job.uid)
         return replace(
             info,
@@ -231,7 +231,7 @@ class JobService:
         if self._context.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
         after = (request.after_revision, request.after_seq)
-        return await self._context.archive.events(job.uid, after, min(request.limit, LIST_MAX))
+        return await self._context.archive.events(job, after, min(request.limit, LIST_MAX))
 
     async def get_job_story(self, request: api.GetJobStory, caller: Caller) -> JobStory:
         state, job = await self._context.find(await self._context.read(), request.id)
@@ -314,31 +314,27 @@ class JobService:
         return job_info(*await self._context.find(self._context.state, command.job_id))
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
-        """Delete the job, and archived jobs with the same id."""
-        job_uid = await self._uid(request.id, request.uid, caller)
+        """Delete one job, wherever it is. An older job with the same id, which has expired, stays."""
+        uid = await self._uid(request.id, request.uid, caller)
         leader, archive = self._context.leader, self._context.archive
+        assert archive is not None, "a leader has an archive"
+        revision = self._context.state.revision
         job = self._context.state.jobs.get(request.id)
-        uid_max = job_uid or self._context.state.revision  # later jobs with the same id are not deleted
-        in_state = True
         try:
-            await self._proposer.propose(DeleteJob(request.id, job_uid))
+            await self._proposer.propose(DeleteJob(request.id, uid))
         except NotFound:
-            in_state = False
-        state = self._context.state
-        if in_state and job is not None and job.uid not in state.job_ids:
-            leader.job_deleted(job.uid)
-        try:
-            archived = await archive.delete(request.id, uid_max) if archive is not None else []
-        except Unavailable:
-            if not in_state:
-                raise
-            archived = []
-        for uid in archived:
-            leader.job_deleted(uid)
-        if not (in_state or archived):
-            if (job := self._context.state.jobs.get(request.id)) is None or job.uid > uid_max:
-                raise job_not_found(request.id)
-            await self.delete_job(request, caller)  # it was unarchived in the meantime
+            pass
+        else:
+            if job is not None and job.uid not in self._context.state.job_ids:
+                leader.job_deleted(job.uid)
+            return
+        if deleted := await archive.delete(request.id, uid):
+            leader.job_deleted(deleted)
+            return
+        job = self._context.state.jobs.get(request.id)
+        if job is None or job.uid > revision or uid not in (0, job.uid):
+            raise job_not_found(request.id)
+        await self.delete_job(request, caller)  # it was unarchived in the meantime
 
     async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> JobInfo:
         others_from = -1 if request.others_from is None else request.others_from
@@ -366,6 +362,8 @@ class JobService:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if not job.spec.durable:
             raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.job")
+        if job.expired:
+            raise has_expired(job.id, "its steps and its result cannot be read")
         if request.only_end:
             page = StepPage(tuple(filter(None, [end_of(state, job.uid)])))
         else:

@@ -12,9 +12,9 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Outcome
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
 from tiflow.master.api.jobs import JobService
 from tiflow.master.archive.archive import Archive
+from tiflow.master.archive.checkpoints import Holder
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_policy import with_retry_policy
-from tiflow.meta.checkpoints import Holder
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.jobs import id_is_taken
@@ -125,8 +125,7 @@ class MemberService:
         leader.wake()
         try:
             if isinstance(job, Job):
-                with archive.requests.passed():
-                    await archive.checkpoints.inherit(job, caller.timeout_s)
+                await archive.checkpoints.inherit(job)
         except Unavailable as error:
             raise OutcomeUnknown(f"job {job.id} was submitted, and waits for its checkpoints: {error}") from None
         return await self._jobs.submitted_info(job)
@@ -199,25 +198,19 @@ class MemberService:
 
     async def put_checkpoint(self, request: api.PutCheckpoint, caller: Caller) -> None:
         archive, holder = await self._checkpoints(request.holder)
-        with archive.requests.passed():
-            await archive.checkpoints.put(holder, request.key, request.value, caller.timeout_s)
+        await archive.checkpoints.put(holder, request.key, request.value)
 
     async def delete_checkpoint(self, request: api.DeleteCheckpoint, caller: Caller) -> None:
         archive, holder = await self._checkpoints(request.holder)
-        with archive.requests.passed():
-            await archive.checkpoints.put(holder, request.key, None, caller.timeout_s)
+        await archive.checkpoints.put(holder, request.key, None)
 
     async def get_checkpoint(self, request: api.GetCheckpoint, caller: Caller) -> Checkpoint | None:
         archive, holder = await self._checkpoints(request.holder)
-        with archive.requests.passed():
-            return await archive.checkpoints.get(holder, request.key, caller.timeout_s)
+        return await archive.checkpoints.get(holder, request.key)
 
     async def list_checkpoints(self, request: api.ListCheckpoints, caller: Caller) -> Sequence[Checkpoint]:
         archive, holder = await self._checkpoints(request.holder)
-        with archive.requests.passed():
-            return await archive.checkpoints.list(
-                holder, request.prefix, request.after, request.limit, caller.timeout_s
-            )
+        return await archive.checkpoints.list(holder, request.prefix, request.after, request.limit)
 
     async def _checkpoints(self, holder: api.Holder) -> tuple[Archive, Holder]:
         """Return the archive and the holder as it is identified there. Raises NotFound."""

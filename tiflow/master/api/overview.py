@@ -25,7 +25,7 @@ from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
 
-STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
+STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
 JOBS_MAX = 100  #: jobs of one state that are looked at
 WALKED_MAX = 20_000  #: jobs of one state among which these are chosen, which takes 2 ms
@@ -61,6 +61,7 @@ class OverviewService:
         risks = leader.blobs.census.overdue if leader else ()
         problems = (
             *(_data_problem(one) for one in risks if principal.sees(one.project)),
+            *_stopped_jobs(state, principal),
             *failed,
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms),
@@ -120,6 +121,15 @@ class OverviewService:
             if now_ms - (since_ms := _progress_ms(state, job)) > LONG_WAIT_MS or reason.is_urgent
         ]
         return failing + waiting
+
+
+def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:
+    """Return the jobs that a restore from the metadata database has paused, because they cannot simply continue."""
+    if not state.restored_from:
+        return []
+    paused = (uid for one in state.summaries(principal.projects) for uid in one.uids.get("Paused", [])[:WALKED_MAX])
+    jobs = (state.jobs[state.job_ids[uid]] for uid in paused)
+    return [Problem("job", job.id, "stopped", job.restore_note) for job in jobs if job.restore_note]
 
 
 def _is_suspended(state: State, uid: int) -> bool:

@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import structlog
 from msgspec import msgpack
 
-from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied, TiflowError
 from tiflow.master.archive import backup as backup_file
@@ -22,14 +22,12 @@ from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.archive.takeover import Takeover
 from tiflow.master.archive.values import Values
-from tiflow.master.replica.clocks import Clocks
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.replica.replica import Replica
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
+from tiflow.meta.value_files import ValueFiles
 from tiflow.raft import backup
-from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import ReleaseFiles
 from tiflow.security.principal import Caller
 
@@ -39,41 +37,41 @@ log = structlog.get_logger()
 
 
 class StorageService:
-    """`members` are the names of all masters. With `restore`, a new cluster takes over the jobs in the metadata
-    database. Raises InvalidArgument if the settings of that database are invalid."""
+    """With `restore`, a new cluster takes over the jobs in the metadata database. Raises InvalidArgument if the
+    settings of that database are invalid."""
 
-    def __init__(
-        self,
-        config: MasterConfig,
-        raft: RaftNode,
-        machine: Machine,
-        proposer: Proposer,
-        clock: Clocks,
-        copy: ArchiveCopy,
-        values: Values,
-        members: tuple[str, ...],
-        *,
-        restore: bool,
-    ) -> None:
+    def __init__(self, replica: Replica, copy: ArchiveCopy, directory: Path, *, restore: bool) -> None:
+        config, raft = replica.config, replica.raft
         if restore and not config.metadata.url:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         self.archive: Archive | None = None  #: while this master is the leader
-        self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
-        self.backups = ScheduledBackups(config, lambda: raft.cluster_id, self._backup_parts, clock)
+        self.backups = ScheduledBackups(config, lambda: raft.cluster_id, self._backup_parts, replica.clocks)
         self._config = config
         self._raft = raft
-        self._machine = machine
-        self._proposer = proposer
+        self._machine = replica.machine
+        self._proposer = replica.proposer
+        self._members = tuple(member.name for member in replica.members)
         self._copy = copy
-        self._values = values
-        self._members = members
+        # twice the reserve, so that large checkpoints do not stop the log
+        self._values = Values(ValueFiles(directory, 2 * config.raft.disk_reserve_bytes), replica.machine, copy.peers)
         self._restore = restore
         self._engine = open_engine(config.metadata.url) if config.metadata.url else None  # it does not connect yet
         self._retention = Retention(
-            config.metadata.retention_ms, config.archive.keep_ms, config.archive.max_size_bytes, clock.is_trusted
+            config.metadata.retention.ms,
+            config.archive.keep.ms,
+            config.archive.size_max.bytes,
+            replica.clocks.is_trusted,
         )
         self._stale: Archive | None = None
         raft.on_applied(self._on_applied)
+
+    def open(self) -> None:
+        """Call this once Raft has locked the directory, and before the first request. Raises OSError."""
+        self._values.open()
+
+    async def run(self) -> None:
+        """Keep this master's archive and its large checkpoints complete, until canceled."""
+        await first(self._copy.run(), self._values.run())
 
     def _on_applied(self) -> None:
         self._values.notify()
@@ -128,7 +126,16 @@ class StorageService:
         """
         archive = self._open(term)
         async with Scope("storage") as scope:
-            await self._take_over(archive, scope)
+            if self._engine is not None:
+                takeover = Takeover(
+                    self._config,
+                    self._engine,
+                    self._raft.cluster_id,
+                    self._machine,
+                    self._proposer,
+                    archive.checkpoints,
+                )
+                await takeover.run(scope, wanted=self._restore)
             for loop in (archive.run(), self.backups.run(), self._release_files(term)):
                 scope.spawn(loop)
             self.archive = archive
@@ -136,18 +143,6 @@ class StorageService:
                 yield archive
             finally:
                 self.archive = None
-
-    async def _take_over(self, archive: Archive, scope: Scope) -> None:
-        if self._engine is None:
-            return
-        takeover = Takeover(
-            self._config, self._engine, self._raft.cluster_id, self._machine, self._proposer, archive.checkpoints
-        )
-        self.restoring = True
-        try:
-            await takeover.run(scope, wanted=self._restore)
-        finally:
-            self.restoring = False
 
     async def _release_files(self, term: int) -> None:
         """Let the masters delete the files of writes that have failed, even if no other write follows."""

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
+from tiflow.master.archive.archive import has_expired
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import (
-    check_rows_kept,
     ended_info,
     first_that_fit,
     job_info,
@@ -18,7 +18,7 @@ from tiflow.master.views.jobs import (
 from tiflow.rpc.api import WatchJob
 from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import WHOLE_ARCHIVE_FORMAT, Job, job_state
+from tiflow.sched.state.model import Job, job_state
 from tiflow.spec.views import Ended, JobInfo, JobUpdate
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in seconds
@@ -95,9 +95,9 @@ class Watch:
         return state, job
 
     def _update(self, state: State, job: Job) -> JobUpdate:
+        if job.expired and self._row < job.result_rows:
+            raise has_expired(job.id, "its results cannot be read")
         found = first_that_fit(results(state, job.uid, self._row, ROWS_PER_UPDATE))
-        if self._archived is not None and not found and state.format < WHOLE_ARCHIVE_FORMAT:
-            check_rows_kept(job, self._row)
         self._row = found[-1][0] + 1 if found else max(self._row, job.result_rows)
         rows = tuple([ended_info(self._context.state, *one) for one in found])
         uncommitted, self._uncommitted[:] = tuple(self._uncommitted), ()

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -10,7 +10,7 @@ import structlog
 from msgspec import Struct
 
 from tiflow.daemon.tasks import Scope, first
-from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, Internal, NotFound, Rejected, TiflowError, Unavailable
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
@@ -233,8 +233,7 @@ class Archive:
                 return False
             job = archived.jobs[job_id]
             if then is not None:
-                with suppress(NotFound):  # the archive does not have the project of the job
-                    await asyncio.to_thread(HANDLERS[type(then)], Draft(archived), then)
+                await asyncio.to_thread(_check_accepted, archived, then)
             saved = await self.read(partial(History.checkpoints, uid=job.uid))
             for command in await asyncio.to_thread(unarchive_commands, archived, saved):
                 await self._proposer.propose(command, self._term)
@@ -347,6 +346,18 @@ class Archive:
         if self.mirror is not None:
             needed.update(self.mirror.projector.refused)
         return needed
+
+
+def _check_accepted(archived: State, command: AnyCommand) -> None:
+    """Raise the error with which `apply` would reject the command, so that the job is not unarchived in vain."""
+    try:
+        HANDLERS[type(command)](Draft(archived), command)
+    except NotFound:
+        pass  # the archive does not have the project of the job
+    except Rejected:
+        raise
+    except Exception as bug:  # as in `apply`: a request that could stop a master would stop each leader in turn
+        raise Internal(f"{type(command).__name__}: {type(bug).__name__}: {bug}") from bug
 
 
 def has_expired(job_id: str, consequence: str) -> FailedPrecondition:

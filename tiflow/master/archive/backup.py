@@ -36,12 +36,9 @@ from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
-from tiflow.sched.state.archived_jobs import ArchivedJobs
-from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import History
-from tiflow.sched.state.snapshot import decode_head
 
 PART: Final = b"TIFPART1"
 CHUNK_BYTES: Final = 1 << 20

@@ -13,13 +13,13 @@ from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
-from tiflow.meta.queries import History
-from tiflow.sched.state.commit import State
 from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
+from tiflow.meta.queries import History
 from tiflow.sched.apply.checkpoints import COPIED, GROUP_SEPARATOR, has_inherited, replaced
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import WriteCheckpoints
+from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Saved
 from tiflow.spec.views import Checkpoint
 

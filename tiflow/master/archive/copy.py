@@ -40,7 +40,7 @@ class ArchiveCopy(ExternalState):
         self._file = file
         self._extent = Extent()
         self._machine = machine
-        self._peers = peers
+        self.peers = peers
         self._queue: deque[tuple[int, ArchiveChange]] = deque()
         self._required = 0
         self._is_open = self._is_damaged = False
@@ -105,7 +105,7 @@ class ArchiveCopy(ExternalState):
             found = await self._reading.run(lambda: work(self._file))
         except (SQLAlchemyError, Unavailable) as error:
             # a single master keeps what it can still read
-            if (is_damage(error) or is_damage(error.__cause__)) and self._peers.addresses:
+            if (is_damage(error) or is_damage(error.__cause__)) and self.peers.addresses:
                 self._discard(generation)
             raise Unavailable(f"{self._file.path}: {reason(error)}") from None
         if generation != self._generation:
@@ -181,9 +181,9 @@ class ArchiveCopy(ExternalState):
 
     async def _fetch(self, end: int) -> Page:
         position, problems = self.position, []
-        for address in self._peers.addresses:
+        for address in self.peers.addresses:
             try:
-                reply = await self._peers.read_archive(address, position)
+                reply = await self.peers.read_archive(address, position)
             except Unavailable as error:
                 problems.append(str(error))
                 continue

@@ -234,6 +234,6 @@ def _archived_version(record: JobRecord, large_checkpoints: _Checkpoints) -> Job
         job=with_spec(record.job, archive.jobs[record.job.id]),
         events=record.events,
         archive=pack_for_mirror(archive),
-        checkpoints={saved.key: saved for saved in record.checkpoints} | large_checkpoints,
+        checkpoints={**{saved.key: saved for saved in record.checkpoints}, **large_checkpoints},
         has_all_checkpoints=True,
     )

@@ -88,7 +88,9 @@ def event_rows(record: JobEvents | None) -> tuple[EventRow, ...]:
     rows: list[EventRow] = []
     if record.omitted:
         first = record.events[0]
-        rows.append(EventRow(record.uid, first.revision, 0, first.at_ms, "omitted", f"{record.omitted} events omitted"))
+        rows.append(
+            EventRow(record.uid, first.revision, 0, first.at_ms, "omitted", f"{record.omitted} events omitted")
+        )
     seq, revision = 0, 0
     for event in record.events:
         seq = seq + 1 if event.revision == revision else 1

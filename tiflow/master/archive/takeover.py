@@ -30,8 +30,7 @@ from tiflow.sched.apply.prune import has_had_jobs
 from tiflow.sched.state.commands import CancelJob, PruneJobs, RestoreJob, WriteCheckpoints
 from tiflow.sched.state.model import JobState
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import JobSpec
-from tiflow.spec.secrets import SECRET_FILE
+from tiflow.spec.model import SECRET_FILE, JobSpec
 
 RETRY_S = 0.5
 CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
@@ -84,12 +83,14 @@ class Takeover:
         if not jobs:
             return
         if has_had_jobs(self._machine.state):  # an exit would stop these jobs, too
-            log.error("jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database")
+            log.error(
+                "jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database"
+            )
             return
         raise FailedPrecondition(
-            f"data-dir = {self._config.data_dir}: has no jobs, but the metadata database has unfinished jobs of another "
-            f"cluster ({jobs}); use the data directories of that cluster; or, if they are lost, start all masters "
-            "with --restore-from-metadata; or give this cluster its own database ([metadata] url)"
+            f"data-dir = {self._config.data_dir}: has no jobs, but the metadata database has unfinished jobs of "
+            f"another cluster ({jobs}); use the data directories of that cluster; or, if they are lost, start "
+            "all masters with --restore-from-metadata; or give this cluster its own database ([metadata] url)"
         )
 
     async def _take_over(self, *, required: bool) -> None:

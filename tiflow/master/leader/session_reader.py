@@ -96,7 +96,7 @@ class SessionReader:
             try:
                 deleted = await self._archive.deleted(list(uids[start : start + KEPT_AT_ONCE]))
             except TiflowError:
-                return  # archived jobs are only in the database; the executor asks again
+                return  # the executor asks again
             if deleted:
                 session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=deleted)))
             await asyncio.sleep(KEPT_PAUSE_S)

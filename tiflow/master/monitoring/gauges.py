@@ -123,9 +123,14 @@ def write_data(page: Page, state: State, blobs: BlobReplicator) -> None:
 
 def write_metadata(page: Page, status: Mapping[str, Any]) -> None:
     """`status` has the fields of `MetadataInfo`, which only the leader knows."""
+    if "archive_bytes" in status:
+        page.gauge("tiflow_archive_bytes", "Approximate size of the archived jobs", status["archive_bytes"])
+        page.gauge("tiflow_archive_available", "1 if the leader's archive has no error", not status["archive_error"])
     if "behind" in status:
         page.gauge("tiflow_metadata_available", "1 if the metadata database answers", status["state"] == "available")
-        page.gauge("tiflow_metadata_lag_revisions", "Revisions that the database lacks", status["behind"])
+        page.gauge("tiflow_metadata_lag_revisions", "Changes that the database lacks", status["behind"])
+        page.gauge("tiflow_metadata_lag_seconds", "Time since the database last had all changes", status["lag_s"])
+        page.gauge("tiflow_metadata_refused_jobs", "Jobs that the database rejects", status["refused"])
     if status.get("backup_at_ms") or status.get("backup_error"):
         at_s = status["backup_at_ms"] / 1_000
         page.gauge("tiflow_backup_timestamp_seconds", "Time of the newest scheduled backup", at_s)

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 from msgspec.structs import asdict, replace
 
-from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.errors import NotFound
 from tiflow.master.sessions.session import Session
 from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_type, task_states
@@ -87,22 +87,8 @@ def pack_info(job: Job, groups: tuple[Group, ...]) -> bytes:
 
 def archived_info(row: JobRow) -> JobInfo:
     """Return the view of an archived job."""
-    if row.info:
-        return _decode_info(row.info)
-    # archived before format 4: all tasks are shown as one group. The job has ended, so the others were skipped
-    skipped = row.total - row.succeeded - row.failed - row.canceled
-    tasks = GroupProgress("", row.total, row.succeeded, row.failed, row.canceled, skipped=skipped)
-    return JobInfo(
-        id=row.id,
-        uid=row.uid,
-        state=row.state,
-        type=row.type,
-        groups=(tasks,),
-        submitted_at_ms=row.submitted_at_ms,
-        started_at_ms=row.started_at_ms or None,
-        ended_at_ms=row.ended_at_ms or None,
-        revision=row.mod_revision,
-    )
+    assert row.info is not None, "lists have only complete rows"
+    return _decode_info(row.info)
 
 
 def newly_placed(groups: Iterable[Group], sent: dict[str, int]) -> tuple[Placed, ...]:
@@ -129,14 +115,6 @@ def first_that_fit(rows: list[tuple[int, ResultRow]]) -> list[tuple[int, ResultR
         if size > UPDATE_BYTES and count:
             return rows[:count]
     return rows
-
-
-def check_rows_kept(job: Job, row: int) -> None:
-    """Raise FailedPrecondition if an archived job had result rows from `row` on that were not kept."""
-    if row < job.result_rows:
-        raise FailedPrecondition(
-            f"job {job.id} is in the archive, which has only the first {row} of its {job.result_rows} result rows"
-        )
 
 
 def first_error(state: State, job: Job) -> str:

@@ -7,7 +7,6 @@ masters remove the same jobs.
 
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply.jobs import check_deletions
 from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.schedules import set_archived_run

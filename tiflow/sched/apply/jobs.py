@@ -118,7 +118,7 @@ def add_job(draft: Draft, job: Job, kind: JobEventKind = "submitted") -> None:
     draft.jobs[job.id] = job
     draft.add_event(job.uid, JobEvent(kind, tasks=sum(group.count for group in job.spec.groups)))
     if job.paused:
-        draft.add_event(job.uid, JobEvent("paused"))
+        draft.add_event(job.uid, JobEvent("paused", job.restore_note))
     for group in new_groups(job):
         draft.groups[job.uid, group.name] = group
         if not group.count:

@@ -3,8 +3,6 @@
 from collections.abc import Collection
 from itertools import islice
 
-from msgspec.structs import replace
-
 from tiflow.errors import AlreadyExists, FailedPrecondition
 from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.apply.schedules import set_archived_run
@@ -17,10 +15,8 @@ from tiflow.sched.state.model import (
     ArchivedJob,
     History,
     Job,
-    ResultRow,
     job_state,
 )
-from tiflow.sched.state.result_table import ResultTable, RowKey
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 

@@ -10,7 +10,6 @@ from msgspec.structs import astuple, replace
 
 from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.jobs import check_room, id_is_taken
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob

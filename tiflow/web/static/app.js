@@ -98,11 +98,12 @@ function* raftTroubles({ trouble, masters }, leader, age) {
   yield* masterTroubles(masters);
 }
 
-function* databaseTroubles({ state, error, backup_error }) {
+function* databaseTroubles({ state, error, archive_error, backup_error }) {
   if (state === "unavailable") {
-    const text = `Work continues, but archived jobs and checkpoints cannot be read. Check the database: ${error}`;
+    const text = `Work continues, but expired jobs cannot be read, and no more jobs expire. Check the database: ${error}`;
     yield degraded("The database does not answer", text);
   }
+  if (archive_error) yield degraded("The archive has an error", archive_error);
   if (backup_error) yield degraded("The last backup has failed", backup_error);
 }
 

@@ -55,7 +55,7 @@ function Problem({ kind, name, state, reason, explanation, at_ms }) {
 function More({ state }) {
   const ofData = { lost: "projects", degraded: "projects" };
   const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
-  const target = href(page, "", { state: { failing: "running", blocked: "" }[state] ?? state });
+  const target = href(page, "", { state: { failing: "running", stopped: "paused", blocked: "" }[state] ?? state });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
 
