@@ -8,7 +8,7 @@ python=$directory/bin/python
 rm -rf "$directory"
 .venv/bin/uv venv --quiet --python .venv/bin/python "$directory"
 .venv/bin/uv pip install --quiet --compile-bytecode --python "$python" --resolution lowest-direct -r pyproject.toml
-grep -oE '^(pytest|pytest-asyncio|hypothesis|prometheus-client|pyyaml)==[^ ]+' requirements-dev.lock |
+grep -oE '^(pytest|pytest-asyncio|hypothesis|pyyaml)==[^ ]+' requirements-dev.lock |
     .venv/bin/uv pip install --quiet --python "$python" -r -
 pwd >"$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tiflow-checkout.pth"
 

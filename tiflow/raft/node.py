@@ -15,7 +15,7 @@ from typing import Any, Final
 import structlog
 from msgspec import Struct
 
-from tiflow.daemon.metrics import Histogram
+from tiflow.daemon.histogram import Histogram
 from tiflow.errors import (
     InvalidArgument,
     NoSpace,

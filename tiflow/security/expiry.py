@@ -2,19 +2,24 @@
 
 import asyncio
 from datetime import UTC, datetime
+from typing import TYPE_CHECKING
 
 import structlog
 
-from tiflow.daemon.metrics import Page
 from tiflow.security.tls import Tls
+
+if TYPE_CHECKING:  # an executor without an HTTP port does not import prometheus-client
+    from tiflow.daemon.metrics import MetricsPage
 
 CHECK_S = 600.0
 
 log = structlog.get_logger()
 
 
-def write_metrics(page: Page, tls: Tls | None) -> None:
-    until_s, is_soon = (tls.valid_until_s(), tls.expires_soon()) if tls else (0, False)
+def write_metrics(page: "MetricsPage", tls: Tls | None) -> None:
+    until_s, is_soon = 0.0, False
+    if tls is not None:
+        until_s, is_soon = tls.valid_until_s(), tls.expires_soon()
     page.gauge("tiflow_certificate_expiry_timestamp_seconds", "End of the certificate or its CA; 0: no TLS", until_s)
     page.gauge("tiflow_certificate_expires_soon", "1 if its renewal is overdue", is_soon)
 

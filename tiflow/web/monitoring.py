@@ -10,7 +10,8 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from tiflow.daemon.metrics import CONTENT_TYPE, Histogram, Page
+from tiflow.daemon.histogram import Histogram
+from tiflow.daemon.metrics import CONTENT_TYPE, MetricsPage
 
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 REQUEST_SERIES_MAX: Final = 300  #: job masters can answer with any status code
@@ -73,6 +74,6 @@ class HttpMetrics:
         self._requests[key] += 1
         self._seconds[route].observe(seconds)
 
-    def write(self, page: Page) -> None:
+    def write(self, page: MetricsPage) -> None:
         page.counter("tiflow_http_requests_total", "HTTP requests", self._requests, "route", "method", "code")
         page.histogram("tiflow_http_request_seconds", "Time until the response starts", self._seconds, "route")

@@ -81,7 +81,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
         assert total(cluster, SUCCEEDED) == 5
     for name in ("raft_commit", "raft_fsync", "placement_cycle", "loop_lag"):
         assert total(cluster, f"{name}_seconds_count") > 0
-    assert total(cluster, 'rpc_requests_total{method="SubmitJob",code="OK"}') >= 2
+    assert total(cluster, 'rpc_requests_total{code="OK",method="SubmitJob"}') >= 2
     assert metrics(executor)['executor_tasks_ended_total{outcome="succeeded"}'] >= 5
     eventually(lambda: get(executor, "/readyz")[0] == 200)
 

@@ -81,7 +81,7 @@ def test_a_client_without_tls_starts_without_needless_work():
 import gc, sys
 from tiflow.cli.main import main
 assert main(["cluster", "status", "--master-addrs", "no port"]) == 2 and "grpc" in sys.modules
-assert not {"cryptography", "structlog"} & set(sys.modules)
+assert not {"cryptography", "prometheus_client", "structlog"} & set(sys.modules)
 assert gc.isenabled() and gc.get_freeze_count() > len(gc.get_objects())
 """
 

@@ -12,7 +12,7 @@ from tiflow.client.doctor import facts
 from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.config.master import MasterConfig
-from tiflow.daemon.metrics import Histogram
+from tiflow.daemon.histogram import Histogram
 from tiflow.master.api.hosts import HostService
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
 from tiflow.spec.masking import masked, masked_text

@@ -5,13 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from prometheus_client import generate_latest
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.support.metrics import samples
 from tests.unit.sched.support import POLICY, Cluster
-from tiflow.daemon.metrics import Page
+from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.api.metrics import Monitoring, member_metrics
 from tiflow.master.leader.leases import Leases
 from tiflow.master.leader.session import Session
@@ -45,10 +46,10 @@ class Counted(Cluster):
         self.machine.before_commit.append(self.work.count)
 
     def scrape(self) -> dict[str, float]:
-        page = Page()
+        page = MetricsPage()
         self.work.write(page, self.state)
         self.work.projects.write_gauges(page, self.state)
-        return samples(str(page))
+        return samples(generate_latest(page).decode())
 
 
 def test_each_event_counts_once():
@@ -75,7 +76,7 @@ def test_each_event_counts_once():
         cluster.machine.apply(entry)
 
     assert {name: value for name, value in cluster.scrape().items() if value and "_bucket" not in name} == {
-        'jobs_ended_total{state="Canceled",project="default"}': 1,
+        'jobs_ended_total{project="default",state="Canceled"}': 1,
         'tasks_ended_total{outcome="succeeded",project="default"}': 3,
         'tasks_ended_total{outcome="failed",project="default"}': 1,
         'tasks_ended_total{outcome="canceled",project="default"}': 6,
@@ -180,7 +181,7 @@ async def test_callers_cannot_choose_the_labels_of_requests():
     async def ask(method: str, path: str):
         await app({"type": "http", "method": method, "path": path, "headers": []}, ignore, ignore)
 
-    metrics, page = HttpMetrics(), Page()
+    metrics, page = HttpMetrics(), MetricsPage()
     app = metrics.middleware(Starlette(routes=[Route("/a/{code}", answer)]))
     await ask("BREW", "/coffee")
     with pytest.raises(ValueError, match="bug"):
@@ -189,7 +190,7 @@ async def test_callers_cannot_choose_the_labels_of_requests():
         await ask("GET", f"/a/{code}")
     metrics.write(page)
 
-    found = {key: value for key, value in samples(str(page)).items() if "_total" in key}
-    assert found['http_requests_total{route="other",method="other",code="404"}'] == 1
-    assert found['http_requests_total{route="/a/{code}",method="GET",code="500"}'] == 2
+    found = {key: value for key, value in samples(generate_latest(page).decode()).items() if "_total" in key}
+    assert found['http_requests_total{code="404",method="other",route="other"}'] == 1
+    assert found['http_requests_total{code="500",method="GET",route="/a/{code}"}'] == 2
     assert (len(found), sum(found.values())) == (REQUEST_SERIES_MAX + 2, 402)

@@ -10,7 +10,7 @@ from starlette.applications import Starlette
 
 from tiflow import __version__
 from tiflow.daemon.log import dropped_lines
-from tiflow.daemon.metrics import Page, ProcessMetrics
+from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.net.session import Session
 from tiflow.exec.run.runner import Runner, now
@@ -61,7 +61,7 @@ class Monitoring:
         return {"ready": not problem, "reason": problem or "connected to the leader"}
 
     async def _scrape(self, tls: Tls | None) -> str:
-        page, agent, outbox = Page(), self._agent, self._agent.outbox
+        page, agent, outbox = MetricsPage(), self._agent, self._agent.outbox
         used = min(agent.busy_slots, agent.slots)
         page.gauge("tiflow_build_info", "The release", {__version__: 1}, "version")
         page.gauge("tiflow_executor_connected", "1 with a session and a lease", self._connected)
@@ -82,4 +82,4 @@ class Monitoring:
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
         self._process.write(page)
         expiry.write_metrics(page, tls)
-        return str(page)
+        return await page.render()

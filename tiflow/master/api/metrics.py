@@ -8,11 +8,12 @@ from itertools import chain, starmap
 from typing import Any, Final
 
 import structlog
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, Sample
 from starlette.routing import Route
 
 from tiflow import __version__
 from tiflow.daemon.log import dropped_lines
-from tiflow.daemon.metrics import Page, ProcessMetrics, header, label_pair
+from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotLeader
 from tiflow.master.api.cluster import CLOCKS_SHOWN_MAX
@@ -116,7 +117,7 @@ class Monitoring:
         return {"ready": not problem, "reason": problem or "a leader is known"}
 
     async def scrape(self) -> str:
-        page, state, leader = Page(), self._machine.state, self._leader()
+        page, state, leader = MetricsPage(), self._machine.state, self._leader()
         release = {(__version__, str(FORMAT)): 1}
         page.gauge("tiflow_build_info", "The release and its newest log format", release, "version", "format")
         page.gauge("tiflow_revision", "Commands applied", state.revision)
@@ -149,9 +150,9 @@ class Monitoring:
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
             sessions = leader.sessions if leader is not None else {}
             await gauges.write_executor_groups(page, state, sessions, self._executor_groups, self._clocks.now_ms())
-        return str(page)
+        return await page.render()
 
-    def _write_clocks(self, page: Page, leader: Leader | None) -> None:
+    def _write_clocks(self, page: MetricsPage, leader: Leader | None) -> None:
         offsets = {("master", name): offset_ms / 1_000 for name, offset_ms in self._clocks.offsets_ms().items()}
         sessions = leader.sessions.values() if leader is not None else ()
         for session in nlargest(CLOCKS_SHOWN_MAX, sessions, key=lambda one: abs(one.clock_offset_ms)):
@@ -161,11 +162,15 @@ class Monitoring:
 
 async def member_metrics(samples: Iterable[tuple[str, str, pb.Sample]]) -> str:
     """Format the metrics that job masters and workers report, given with their job and their name."""
-    families: dict[str, list[str]] = {}
+    families: dict[str, Metric] = {}
     async for job, worker, sample in in_slices(samples):
-        name = f"tiflow_job_{sample.name}{'_total' if sample.kind == 'counter' else ''}"
+        name = f"tiflow_job_{sample.name}"
+        family_type: type[CounterMetricFamily | GaugeMetricFamily] = GaugeMetricFamily
+        if sample.kind == "counter":
+            name += "_total"
+            family_type = CounterMetricFamily
         if name not in families:
-            families[name] = [header(sample.kind or "gauge", name, "Of a job master or worker")]
-        labels = sorted({**sample.labels, "job": job, "worker": worker}.items())
-        families[name].append(f"{name}{{{','.join(starmap(label_pair, labels))}}} {sample.value}\n")
-    return "".join(chain.from_iterable(families.values()))
+            families[name] = family_type(name, "Reported by a job master or a worker")
+        labels = {**sample.labels, "job": job, "worker": worker}  # the names may differ from sample to sample
+        families[name].samples.append(Sample(name, labels, sample.value))
+    return await MetricsPage(families.values()).render()

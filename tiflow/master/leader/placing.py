@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.daemon.metrics import Histogram
+from tiflow.daemon.histogram import Histogram
 from tiflow.errors import TiflowError
 from tiflow.master.leader.avoided import Refusals
 from tiflow.master.leader.dispatch import Orders

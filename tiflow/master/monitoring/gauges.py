@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from heapq import nlargest
 from typing import Any
 
-from tiflow.daemon.metrics import Page
+from tiflow.daemon.metrics import MetricsPage
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.replicator import Keeper
 from tiflow.master.leader.session import Session
@@ -27,7 +27,7 @@ def has_leader(raft: RaftNode) -> bool:
     return node.leader is not None and _is_recent(raft, node.leader_contact_ms)
 
 
-def write_raft(page: Page, raft: RaftNode) -> None:
+def write_raft(page: MetricsPage, raft: RaftNode) -> None:
     node, config = raft.status(), raft.config
     for name, text, value in (
         ("term", "Current term", node.term),
@@ -53,7 +53,7 @@ def write_raft(page: Page, raft: RaftNode) -> None:
     page.gauge("tiflow_raft_peer_up", "1 if a follower has answered within the election timeout", up, "peer")
 
 
-def write_jobs(page: Page, state: State, wall_ms: int) -> None:
+def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
     jobs = {name.value: 0 for name in JobState} | state.job_counts()
     page.gauge("tiflow_jobs", "Jobs, including archived ones", jobs, "state")
     page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.archived_jobs.counts.values()))
@@ -64,7 +64,7 @@ def write_jobs(page: Page, state: State, wall_ms: int) -> None:
 
 
 def write_executors(
-    page: Page, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup]
+    page: MetricsPage, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup]
 ) -> None:
     scaled = {group.name for group in groups}
     fixed = sum(state.executors[uid].labels.get(GROUP_LABEL) not in scaled for uid in state.names.values())
@@ -91,7 +91,7 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
 
 
 async def write_executor_groups(
-    page: Page, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup], wall_ms: int
+    page: MetricsPage, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup], wall_ms: int
 ) -> None:
     """`sessions` is empty on followers, which therefore take all executors to be healthy."""
     demands = Demands(state, groups, wall_ms)
@@ -108,7 +108,7 @@ async def write_executor_groups(
         page.gauge(f"tiflow_executor_group_{field}", text, values, "group")
 
 
-def write_data(page: Page, state: State, blobs: Keeper) -> None:
+def write_data(page: MetricsPage, state: State, blobs: Keeper) -> None:
     census, stocks = blobs.census, blobs.catalog.stocks
     if not census.knows_copies:
         return
@@ -121,7 +121,7 @@ def write_data(page: Page, state: State, blobs: Keeper) -> None:
     page.gauge("tiflow_data_stored_bytes", "Data in all stores", sum(one.size_bytes for one in stocks.values()))
 
 
-def write_metadata(page: Page, status: Mapping[str, Any]) -> None:
+def write_metadata(page: MetricsPage, status: Mapping[str, Any]) -> None:
     """`status` has the fields of `MetadataInfo`, which only the leader knows."""
     if "behind" in status:
         page.gauge("tiflow_metadata_available", "1 if the metadata database answers", status["state"] == "available")

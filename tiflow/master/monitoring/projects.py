@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 from heapq import nlargest
 from typing import Final
 
-from tiflow.daemon.metrics import DURATION_S, Histogram, Page
+from tiflow.daemon.histogram import DURATION_S, Histogram
+from tiflow.daemon.metrics import MetricsPage
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JOB_TERMINAL
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -57,7 +58,7 @@ class ProjectMetrics:
                 del labeled[idle.pop()]
             labeled[name] = ProjectCounts(state.now_ms)
 
-    def write_counters(self, page: Page, state: State) -> None:
+    def write_counters(self, page: MetricsPage, state: State) -> None:
         self._assign_labels(state)
         projects = (self._labeled | {OTHER: self._other}).items()
         jobs = {(end, name): count for name, one in projects for end, count in one.jobs.items()}
@@ -67,7 +68,7 @@ class ProjectMetrics:
         waits = {name: one.wait for name, one in projects}
         page.histogram("tiflow_task_wait_seconds", "Time from ready to placed", waits, "project")
 
-    def write_gauges(self, page: Page, state: State) -> None:
+    def write_gauges(self, page: MetricsPage, state: State) -> None:
         waiting = {name: state.usage_of(name).waiting for name in self._labeled}
         waiting[OTHER] = sum(one.waiting for one in state.usage.values()) - sum(waiting.values())
         page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", waiting, "project")
@@ -75,7 +76,7 @@ class ProjectMetrics:
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
 
-    def write_data(self, page: Page, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]) -> None:
+    def write_data(self, page: MetricsPage, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]) -> None:
         sizes = {name: needed_bytes.get(name, 0) for name in self._labeled}
         sizes[OTHER] = sum(needed_bytes.values()) - sum(sizes.values())
         page.gauge("tiflow_data_bytes", "Data that jobs, schedules and clients need", sizes, "project")

@@ -9,7 +9,8 @@ from typing import Any
 
 import structlog
 
-from tiflow.daemon.metrics import DURATION_S, Histogram, Page
+from tiflow.daemon.histogram import DURATION_S, Histogram
+from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
 from tiflow.sched.state import commands
@@ -158,7 +159,7 @@ class WorkMetrics:
             waiting = ((new.uid, group.name) for group in draft.groups_of(new) if group.waiting)
             self._ready_at_ms.update(dict.fromkeys(waiting, state.now_ms))
 
-    def write(self, page: Page, state: State) -> None:
+    def write(self, page: MetricsPage, state: State) -> None:
         self.projects.write_counters(page, state)
         page.counter("tiflow_tasks_placed_total", "Attempts that were placed", self._placed)
         page.counter("tiflow_task_attempts_total", "Attempts that have ended", self._attempts, "outcome")

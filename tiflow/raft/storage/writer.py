@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from tiflow.daemon.metrics import Histogram
+from tiflow.daemon.histogram import Histogram
 from tiflow.raft.storage.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
 from tiflow.raft.storage.journal import JournalFile, Op
 
