@@ -4,7 +4,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
-from itertools import chain, starmap
 from typing import Any, Final
 
 import structlog

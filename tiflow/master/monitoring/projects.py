@@ -76,7 +76,9 @@ class ProjectMetrics:
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
 
-    def write_data(self, page: MetricsPage, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]) -> None:
+    def write_data(
+        self, page: MetricsPage, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]
+    ) -> None:
         sizes = {name: needed_bytes.get(name, 0) for name in self._labeled}
         sizes[OTHER] = sum(needed_bytes.values()) - sum(sizes.values())
         page.gauge("tiflow_data_bytes", "Data that jobs, schedules and clients need", sizes, "project")
