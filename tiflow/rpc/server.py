@@ -50,6 +50,7 @@ class Connections:
         self._credentials = credentials
         self._ports = tuple({address_port(address) for address in addresses if address})
         self.by_proof = lru_cache(KNOWN_MAX)(self._by_proof)
+        self.by_verified_certificate = lru_cache(KNOWN_MAX)(self._by_verified_certificate)
 
     def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
         """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`
@@ -68,6 +69,12 @@ class Connections:
             return self._credentials.identify(proof, self._ports)
         principal = self._credentials.identify(proof) if self._credentials else None
         return principal and replace(principal, name=printable(principal.name))
+
+    def _by_verified_certificate(self, pem: bytes) -> Principal:
+        """Return the caller of an HTTP port; see `Tls.identify_verified`."""
+        assert isinstance(self._credentials, Tls)
+        principal = self._credentials.identify_verified(pem)
+        return replace(principal, name=printable(principal.name))
 
 
 async def read_request(context: Any) -> Any:

@@ -138,16 +138,25 @@ class Tls(Struct, tag=True, dict=True):
             Unauthenticated: The CA has not signed it, it has no role, or it belongs to another cluster.
             PermissionDenied: It is not in `allowed_cn`.
         """
-        from tiflow.security.certificates import common_name, is_signed, principal_of
+        from tiflow.security.certificates import is_signed
 
         chain = _certificates("certificate", "of the caller", chain_pem)
         if not is_signed(chain, _certificates("ca-path", self.ca_path, self._files().ca)):
             raise Unauthenticated("the CA of this cluster has not signed your certificate; use another one")
-        if self.allowed_cn and (name := common_name(chain[0])) not in self.allowed_cn:
+        return self.identify_verified(chain_pem)
+
+    def identify_verified(self, pem: bytes) -> Principal:
+        """Like `identify`, after a handshake with `context`. That handshake trusts only the CA and has already
+        verified the chain, whereas a gRPC port also accepts the guest certificate."""
+        from tiflow.security.certificates import common_name, principal_of
+
+        certificate = _certificates("certificate", "of the caller", pem)[0]
+        name = common_name(certificate)
+        if self.allowed_cn and name not in self.allowed_cn:
             raise PermissionDenied(
                 f"the common name of your certificate, {name}, is not in [security] cert-allowed-cn of the server"
             )
-        owner = principal_of(chain[0])
+        owner = principal_of(certificate)
         if owner is None:
             raise Unauthenticated(f"your certificate {_NO_ROLE}")
         cluster, principal = owner
@@ -440,8 +449,11 @@ def shown_authorities(address: str) -> list[str]:
         _connect(address) as raw,
         context.wrap_socket(raw) as connection,
     ):
-        chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
-    return [one.public_bytes() for one in chain or ()][1:]
+        if sys.version_info >= (3, 13):
+            return [ssl.DER_cert_to_PEM_cert(one) for one in connection.get_unverified_chain()[1:]]
+        # older versions have only the private method on which the public one is built
+        chain = connection._sslobj.get_unverified_chain() or []  # type: ignore[attr-defined]
+        return [one.public_bytes() for one in chain[1:]]
 
 
 def _connect(address: str) -> socket.socket:

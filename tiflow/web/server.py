@@ -1,93 +1,128 @@
-"""uvicorn with limits on the number of connections, on their time, and on the input that is parsed at once."""
+"""An HTTP server with limits on the number of connections, on their time, and on the input that is parsed at once.
+
+uvicorn parses HTTP and calls the application. Its own `Server` is not used, because it takes over the signals of the
+process, and learns of a connection only after the TLS handshake. This module accepts the connections instead, and
+talks to uvicorn's protocol object only through asyncio's `Protocol` and `Transport` interfaces.
+"""
 
 import asyncio
+import errno
 import socket
 import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, Literal
 
 import structlog
 import uvicorn
-from starlette.types import ASGIApp
-from uvicorn.protocols.http.flow_control import FlowControl
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
 
 from tiflow.base.values import parse_address
+from tiflow.daemon import tasks
 from tiflow.daemon.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
 from tiflow.security.tls import Tls
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
 ABORT_AFTER: Final = "abort_after"  #: key in the state of a connection: the function that moves its deadline
-CERTIFICATES: Final = "certificates"  #: another one: the chain of the client in PEM, if it has sent one
+CERTIFICATE: Final = "certificate"  #: another key: the client's certificate as PEM, if the handshake has verified one
+_CONNECTION: Final = "connection"
+STOP_S: Final = 2.0  #: time that requests get to finish when the server stops
 HEADERS_BYTES_MAX: Final = 8 << 10
 SLICE_BYTES: Final = 2 << 10  #: input per iteration of the event loop; in chunks of one byte it takes 4 ms to parse
-UNPARSED_BYTES_MAX: Final = 2 << 20
 
 log = structlog.get_logger()
 
 
-class WebServer(uvicorn.Server):
-    """Accepts connections itself, because uvicorn only learns of a connection after its TLS handshake."""
+class WebServer:
+    """Serves an ASGI application."""
 
     def __init__(self, app: ASGIApp, tls: Tls | None = None, connections_max: int = HTTP_MAX) -> None:
-        super().__init__(
-            uvicorn.Config(
-                app,
-                log_config=None,
-                log_level="error",  # it would warn about each invalid request
-                access_log=False,
-                lifespan="off",
-                ws="none",
-                timeout_graceful_shutdown=2,
-                h11_max_incomplete_event_size=HEADERS_BYTES_MAX,
-                proxy_headers=False,  # the address of a caller is shown in the audit log
-            )
+        self._app = app
+        self._config = uvicorn.Config(
+            self._serve_request,
+            interface="asgi3",
+            http="h11",
+            ws="none",
+            log_config=None,
+            log_level="error",  # it would warn about each invalid request
+            access_log=False,
+            h11_max_incomplete_event_size=HEADERS_BYTES_MAX,
+            proxy_headers=False,  # the address of a caller is shown in the audit log
         )
+        self._config.load()
+        self._state = ServerState()
         self._tls = tls and _Tls(tls)
         self._limit = ConnectionLimit(connections_max)
         self._stopping = asyncio.Event()
         self._parsing = asyncio.Lock()
-        self._accepting: list[asyncio.Task[None]] = []
-        self._serving: set[asyncio.Task[None]] = set()
+        self._connections: dict[_Connection, asyncio.Task[None]] = {}
+        self._requests: set[asyncio.Task[Any]] = set()  #: uvicorn creates these tasks
 
-    @contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Install no signal handlers, since the main function of the process decides when to stop."""
-        yield
-
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        await super().startup(sockets=[])
-        self._accepting = [asyncio.create_task(self._accept(listener)) for listener in sockets or ()]
-
-    async def main_loop(self) -> None:
-        """Wait for `stop`. uvicorn would wake ten times a second, for its Date header."""
-        await self._stopping.wait()
+    async def serve(self, sockets: list[socket.socket]) -> None:
+        """Serve the listening sockets until `stop` is called. Then close them, and let requests finish."""
+        async with tasks.Scope("HTTP connections") as connections:
+            async with tasks.Scope("HTTP ports") as ports:
+                for listener in sockets:
+                    ports.spawn(self._accept(listener, connections))
+                await self._stopping.wait()
+            for listener in sockets:
+                listener.close()
+            await self._drain()
 
     def stop(self) -> None:
         self._stopping.set()
 
-    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        await _cancel(*self._accepting)
-        await super().shutdown(sockets)
-        await _cancel(*self._serving)
+    async def _drain(self) -> None:
+        for connection in self._connections:
+            connection.close_after_response()
+        running = {*self._connections.values(), *self._requests}
+        if running:
+            await asyncio.wait(running, timeout=STOP_S)
+        for request in self._requests:
+            request.cancel()
+        if self._requests:
+            await asyncio.wait(self._requests)
 
-    async def _accept(self, listener: socket.socket) -> None:
+    async def _accept(self, listener: socket.socket, connections: tasks.Scope) -> None:
         async for accepted, host in accept(listener):
-            task = asyncio.create_task(self._serve_connection(accepted, host))
-            self._serving.add(task)
-            task.add_done_callback(self._serving.discard)
+            connection = _Connection(self._config, self._state, accepted)
+            self._connections[connection] = connections.spawn(self._serve_connection(connection, accepted, host))
 
-    async def _serve_connection(self, accepted: socket.socket, host: str) -> None:
-        connection = _Connection(self, accepted)
+    async def _serve_connection(self, connection: "_Connection", accepted: socket.socket, host: str) -> None:
         try:
-            with self._limit.count(host, connection.abort), suppress(OSError):  # OSError: the handshake has failed
+            with self._limit.count(host, connection.abort):
                 context = self._tls.context() if self._tls else None
-                await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=context)
+                await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted, ssl=context)
                 await connection.parse(self._parsing)
+        except OSError:  # the handshake has failed
+            pass
+        except Exception as error:  # noqa: BLE001
+            # uvicorn raises for some invalid input, and a stranger must not be able to stop the process
+            log.warning("http_connection_failed", throttle="http", host=host, error=repr(error))
         finally:
             connection.abort()
+            del self._connections[connection]
+
+    async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
+        connection: _Connection = scope["state"].pop(_CONNECTION)
+
+        async def send_and_note(message: Message) -> None:
+            await send(message)
+            if message["type"] == "http.response.start" or message.get("more_body"):
+                connection.on_response_part()
+            else:
+                connection.on_response_end()
+
+        task = asyncio.current_task()
+        assert task is not None
+        self._requests.add(task)
+        connection.on_request()
+        try:
+            await self._app(scope, receive, send_and_note)
+        finally:
+            self._requests.remove(task)
 
 
 class _Tls:
@@ -105,105 +140,138 @@ class _Tls:
     def _load(self) -> ssl.SSLContext:
         context = self._tls.context(server_side=True)
         context.verify_mode = ssl.CERT_OPTIONAL  # probes and callers with a token have none
-        context.options |= ssl.OP_NO_TICKET  # a session from a ticket lacks the intermediate certificates
+        context.options |= ssl.OP_NO_TICKET  # so that each connection has its certificate verified
         context.num_tickets = 0
         return context
 
 
-class _Connection(H11Protocol):
-    """A connection that always has a deadline, and whose input waits for `parse`."""
+class _Connection(asyncio.Protocol):
+    """Stands between a socket and uvicorn. It always has a deadline, and its input waits for `parse`."""
 
-    def __init__(self, server: WebServer, accepted: socket.socket) -> None:
-        super().__init__(server.config, server.server_state, {ABORT_AFTER: self._abort_after})
+    def __init__(self, config: uvicorn.Config, server_state: ServerState, accepted: socket.socket) -> None:
         self._socket = accepted
+        self._state: dict[str, Any] = {_CONNECTION: self, ABORT_AFTER: self._abort_after}  #: copied to each request
+        self._http: asyncio.Protocol = H11Protocol(config, server_state, self._state)
+        self._transport: asyncio.Transport | None = None  #: None: during the handshake, and after the end
         self._unparsed = bytearray()
         self._changed = asyncio.Event()
-        self._open = False
-        self._deadline = self.loop.call_later(HANDSHAKE_S, self.abort)
+        self._is_paused = False  #: whether uvicorn wants no more input for now
+        self._phase: Literal["idle", "requested", "responding"] = "idle"
+        self._closes_after_response = False
+        self._deadline = asyncio.get_running_loop().call_later(HANDSHAKE_S, self.abort)
 
     async def parse(self, turn: asyncio.Lock) -> None:
-        """Parse the input until the connection ends. All connections take turns."""
-        while self._open:
-            if not self._unparsed or self.flow.read_paused or self.transport.is_closing():
+        """Pass the input to uvicorn until the connection ends. All connections take turns."""
+        while self._transport is not None:
+            if not self._unparsed or self._is_paused or self._transport.is_closing():
                 self._changed.clear()
                 await self._changed.wait()
                 continue
             async with turn:
-                if self._open and not self.transport.is_closing():
-                    data = bytes(self._unparsed[:SLICE_BYTES])
-                    del self._unparsed[:SLICE_BYTES]
-                    if not self._unparsed:
-                        self.transport.resume_reading()
-                    super().data_received(data)
+                self._parse_slice()
                 await asyncio.sleep(0)
+
+    def _parse_slice(self) -> None:
+        if self._transport is None or self._transport.is_closing():
+            return
+        data = bytes(self._unparsed[:SLICE_BYTES])
+        del self._unparsed[:SLICE_BYTES]
+        if not self._unparsed:
+            self._transport.resume_reading()
+        self._http.data_received(data)
+
+    def set_paused(self, is_paused: bool) -> None:
+        self._is_paused = is_paused
+        self._changed.set()
 
     def abort(self) -> None:
         self._deadline.cancel()
         disconnect(self._socket)  # during the handshake there is no transport
-        if self._open:
-            self.transport.abort()
+        if self._transport is not None:
+            self._transport.abort()
 
-    def shutdown(self) -> None:
-        if self.cycle is not None and self.cycle.response_started and not self.cycle.response_complete:
-            self.abort()  # a stream may never end
-        else:
-            super().shutdown()
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        if transport.get_extra_info("peercert"):
-            self.app_state[CERTIFICATES] = _chain_of(transport.get_extra_info("ssl_object"))
-        self.flow = _ParserFlow(transport, self._changed)
-        self._open = True
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._open = False
-        self.app_state.clear()  # a reference cycle
-        self._changed.set()
-        super().connection_lost(exc)
-
-    def data_received(self, data: bytes) -> None:
-        self._unparsed += data
-        self._changed.set()
-        if len(self._unparsed) > UNPARSED_BYTES_MAX:  # uvicorn resumes reading after a body that it has skipped
+    def close_after_response(self) -> None:
+        self._closes_after_response = True
+        if self._transport is None or self._phase == "responding":  # a stream may never end
             self.abort()
-        elif len(self._unparsed) > SLICE_BYTES:
-            self.transport.pause_reading()
-
-    def handle_events(self) -> None:
-        request = self.cycle
-        super().handle_events()
-        if self.cycle is not request:
-            self._abort_after(REQUEST_S)
-
-    def on_response_complete(self) -> None:
-        self._abort_after(REQUEST_S)
-        super().on_response_complete()
+        elif self._phase == "idle":
+            self._transport.close()
 
     def _abort_after(self, delay_s: float) -> None:
         self._deadline.cancel()
-        if self._open:
-            self._deadline = self.loop.call_later(delay_s, self.abort)
+        if self._transport is not None:
+            self._deadline = asyncio.get_running_loop().call_later(delay_s, self.abort)
+
+    # ---- the progress of a request
+
+    def on_request(self) -> None:
+        self._phase = "requested"
+        self._abort_after(REQUEST_S)
+
+    def on_response_part(self) -> None:
+        self._phase = "responding"
+
+    def on_response_end(self) -> None:
+        self._phase = "idle"
+        self._abort_after(REQUEST_S)
+        if self._closes_after_response:
+            self.close_after_response()
+
+    # ---- asyncio.Protocol
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        if transport.get_extra_info("peercert"):
+            certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            self._state[CERTIFICATE] = ssl.DER_cert_to_PEM_cert(certificate).encode()
+        self._http.connection_made(_ParserTransport(transport, self.set_paused))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        self._changed.set()
+        self._http.connection_lost(exc)
+        self._http = asyncio.Protocol()  # ends the reference cycles with uvicorn's protocol object
+        self._state = {}
+
+    def data_received(self, data: bytes) -> None:
+        assert self._transport is not None
+        self._unparsed += data
+        self._changed.set()
+        if len(self._unparsed) > SLICE_BYTES:
+            self._transport.pause_reading()
+
+    def pause_writing(self) -> None:
+        self._http.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._http.resume_writing()
 
 
-class _ParserFlow(FlowControl):
-    """Lets uvicorn pause the parser instead of the socket."""
+class _ParserTransport(asyncio.Transport):
+    """The transport that uvicorn sees. When uvicorn pauses reading, it pauses `_Connection.parse`, not the socket."""
 
-    def __init__(self, transport: asyncio.Transport, resumed: asyncio.Event) -> None:
-        super().__init__(transport)
-        self._resumed = resumed
+    def __init__(self, transport: asyncio.Transport, set_paused: Callable[[bool], None]) -> None:
+        super().__init__()
+        self._transport = transport
+        self._set_paused = set_paused
 
     def pause_reading(self) -> None:
-        self.read_paused = True
+        self._set_paused(True)
 
     def resume_reading(self) -> None:
-        self.read_paused = False
-        self._resumed.set()
+        self._set_paused(False)
 
+    def write(self, data: Any) -> None:
+        self._transport.write(data)
 
-def _chain_of(connection: Any) -> bytes:
-    """Python has a public method for this only from 3.13 on."""
-    return "".join(one.public_bytes() for one in connection._sslobj.get_unverified_chain() or ()).encode()
+    def close(self) -> None:
+        self._transport.close()
+
+    def is_closing(self) -> bool:
+        return self._transport.is_closing()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._transport.get_extra_info(name, default)
 
 
 def in_use(address: str, option: str) -> str:
@@ -220,7 +288,7 @@ def listen(address: str, option: str) -> socket.socket:
         listener.bind((host, port))
     except OSError as error:
         listener.close()
-        if error.errno == 98:
+        if error.errno == errno.EADDRINUSE:
             raise FailedPrecondition(in_use(address, option)) from None
         raise FailedPrecondition(
             f"{option} = {address}: cannot be bound ({error.strerror}); use an address of this machine"
@@ -228,9 +296,3 @@ def listen(address: str, option: str) -> socket.socket:
     listener.listen(socket.SOMAXCONN)
     listener.setblocking(False)
     return listener
-
-
-async def _cancel(*tasks: asyncio.Task[None]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -18,7 +18,7 @@ from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
-from tiflow.web.server import ABORT_AFTER, CERTIFICATES
+from tiflow.web.server import ABORT_AFTER, CERTIFICATE
 from tiflow.web.session import take_token
 
 
@@ -43,8 +43,10 @@ class WebGate:
             await send(message)
 
         try:
-            token, certificates = take_token(HTTPConnection(scope)), scope["state"].get(CERTIFICATES)
-            connected = self._connections.by_proof(certificates) if certificates and not token else None
+            token, certificate = take_token(HTTPConnection(scope)), scope["state"].get(CERTIFICATE)
+            connected = None
+            if certificate and not token:
+                connected = self._connections.by_verified_certificate(certificate)
             principal = connected or STRANGER  # for the audit log, if the certificate is revoked
             principal = await self._authenticator.authenticate(token, connected, peer)
             right = rights.right_of(row)
