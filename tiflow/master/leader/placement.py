@@ -9,7 +9,7 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from tiflow.daemon.metrics import Histogram
+from tiflow.daemon.histogram import Histogram
 from tiflow.errors import TiflowError
 from tiflow.master.leader.avoided import AvoidedExecutors
 from tiflow.master.leader.dispatch import Dispatcher
