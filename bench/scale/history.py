@@ -24,7 +24,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.prune import ENDED_KEPT_MAX, archive_of
 from tiflow.sched.state import commands
 from tiflow.sched.state.draft import ArchiveChange
-from tiflow.sched.state.model import MASTERS, Submission
+from tiflow.sched.state.model import Submission
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 FIRST_UID = 1 << 20  #: all uids from here on have the same length in msgpack
@@ -42,7 +42,6 @@ class _Recorder:
         self.machine, self.now_ms = Machine(), int(time.time() * 1_000)
         self.state = self.machine.state
         self.apply(commands.SetFormat(commands.FORMAT))
-        self.apply(commands.SetStorage(MASTERS))
         self.executor = "old", self.apply(commands.RegisterExecutor("old", "boot", "old", "old:1", 1)).incarnation
         self.state.revision = FIRST_UID
 
@@ -90,6 +89,7 @@ def write(directories: dict[str, Path], jobs: int) -> None:
         database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         for number in range(archived):
             _insert_copy(database, originals[bool(number % FAILED_EVERY)], number)
+        database.execute("UPDATE extent SET size_bytes = (SELECT coalesce(sum(archived_bytes), 0) FROM jobs)")
         database.executescript("PRAGMA journal_mode = WAL")
     for directory in others:
         shutil.copy(first / FILE_NAME, directory)
@@ -104,7 +104,7 @@ def _insert_copy(database: sqlite3.Connection, original: JobRecord, number: int)
     row = asdict(job) | {"uid": uid, "id": id, "info": renamed(job.info)}
     database.execute(f"INSERT INTO jobs ({','.join(row)}) VALUES ({','.join('?' * len(row))})", tuple(row.values()))
     body = zlib.compress(renamed(zlib.decompress(original.body)), 1, 9)
-    database.execute("INSERT INTO job_archives VALUES (?, ?)", (uid, body))
+    database.execute("INSERT INTO job_archives VALUES (?, 0, ?)", (uid, body))
     database.execute("INSERT INTO changes (number, uid) VALUES (?, ?)", (number + 1, uid))
     events = [(uid, *astuple(event)[1:]) for event in original.events]
     database.executemany("INSERT INTO job_events VALUES (?, ?, ?, ?, ?, ?, ?)", events)

@@ -133,7 +133,7 @@ LINES = (
 #: servers, and commands that work on the data of masters, on a database or on keys; their own tests run them
 OTHERS = {
     "dev", "master", "executor", "completion", "cert ca", "cert issue", "cluster backup", "cluster restore",
-    "raft backup", "raft restore", "raft log", "metadata migrate", "metadata move", "metadata status",
+    "raft backup", "raft restore", "raft log", "metadata migrate", "metadata status",
     "replicate precheck", "replicate status", "replicate check", "replicate skip",
 }  # fmt: skip
 

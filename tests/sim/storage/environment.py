@@ -15,11 +15,10 @@ from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Loop
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.master.archive.peers import ArchiveReply
-from tiflow.meta.archive_file import CHANGES, ArchiveFile
-from tiflow.meta.job_records import read_records
+from tiflow.meta.archive_file import OWN_TABLES, ArchiveFile
 from tiflow.meta.queries import History
-from tiflow.meta.tables import PROJECTION, TABLES_OF_A_JOB
-from tiflow.sched.state.model import MASTERS
+from tiflow.meta.tables import METADATA
+from tiflow.meta.writer import ForeignWriter
 
 CALL_TIMEOUT_S = 2.0
 
@@ -52,7 +51,7 @@ class ThreadedLoop(Loop):
         def run():
             try:
                 result = work()
-            except (OSError, TiflowError, Damage) as error:
+            except (OSError, TiflowError, ForeignWriter, sa.exc.SQLAlchemyError) as error:
                 result = error
             self.call_later(self._delay_s(), _resolve, future, result)
 
@@ -79,10 +78,10 @@ class Damage(sa.exc.DatabaseError):
 
 
 @cache  # compiling the statements takes longer than a schedule
-def _engine_of(_name):
+def engine_of(_name):
     engine = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
-    for table in (PROJECTION, CHANGES):
-        table.metadata.create_all(engine)
+    for tables in (METADATA, OWN_TABLES):
+        tables.create_all(engine)
     return engine
 
 
@@ -97,14 +96,14 @@ class MemoryArchive(ArchiveFile):
     def __init__(self, name, disk):
         self.path = Path(os.devnull)
         self._name, self._disk = name, disk
-        self._engine, self._has_tables = _engine_of(name), True
-        self.history = History(self._engine, MASTERS)
+        self._engine, self._has_tables = engine_of(name), True
+        self.history = History(self._engine)
         self.set_aside()
 
     def set_aside(self):
         self.written, self.damaged = 0, False
         with self._engine.begin() as connection:
-            for table in (PROJECTION, CHANGES, *TABLES_OF_A_JOB):
+            for table in (*METADATA.sorted_tables, *OWN_TABLES.sorted_tables):
                 connection.execute(table.delete())
 
     def write(self, page):
@@ -113,17 +112,13 @@ class MemoryArchive(ArchiveFile):
             raise Damage
         if page.after != self.written:
             raise Violation(f"{self._name} writes the changes after {page.after}, but has {self.written}")
-        super().write(page)
         self.written = page.to
+        return super().write(page)
 
     def read(self, after, until):
         if self.damaged:
             raise Damage
         return super().read(after, until)
-
-    def records(self, uids):
-        with self._engine.connect() as connection:
-            return read_records(connection, uids, checkpoints=True)
 
 
 class MemoryFiles:

@@ -3,9 +3,11 @@
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
-from tiflow.master.archive.archive import MastersArchive
+from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.mirror import Mirror
+from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
@@ -47,7 +49,9 @@ class Master(Member):
         node = RaftNode(config, self.machine, rng=self.rng, external=self.copy)
         self.proposer = Proposer(node, self.machine, self)
         node.on_applied(self.values.notify)
+        node.on_applied(self._wake_projector)
         node.on_role(self._on_role)
+        self.mirror = self._mirroring = None
         return node
 
     def start(self, *arguments):
@@ -61,14 +65,24 @@ class Master(Member):
         self.check_storage()
 
     def _on_role(self, role, term):
-        if role == "leader":
-            self.proposer.begin_term()
-            self.checkpoints = ReplicatedCheckpoints(
-                self.machine, self.proposer, self.node.barrier, self.copy, self.values, term
-            )
-            self.jobs = MastersArchive(
-                self.copy, self.checkpoints, self.machine, self.proposer, self, term=term, retention_ms=0
-            )
+        if self._mirroring is not None:
+            self._mirroring.cancel()
+        if role != "leader":
+            return
+        self.proposer.begin_term()
+        machine, copy, values, world = self.machine, self.copy, self.values, self._world
+        if world.database is not None:
+            self.mirror = Mirror(world.database, "cluster", term, MirrorSource(machine, copy, values))
+            self._mirroring = self.loop.create_task(self.mirror.run())
+        self.checkpoints = ReplicatedCheckpoints(
+            machine, self.proposer, self.node.barrier, copy, values, self.mirror, term
+        )
+        retention = Retention(0, *world.archive_limits, trusts_clock=lambda: True)
+        self.jobs = Archive(machine, self.proposer, copy, self.checkpoints, self.mirror, retention, term)
+
+    def _wake_projector(self):
+        if self.mirror is not None:
+            self.mirror.projector.wake()
 
     def now_ms(self):
         return int(self._world.clock.now * 1000)

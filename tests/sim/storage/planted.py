@@ -1,14 +1,18 @@
 """Planted bugs in the archive and the checkpoints; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
+from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.values import Values
-from tiflow.meta.archive_file import ArchiveFile
+from tiflow.meta.archive_file import ArchiveFile, Extent
+from tiflow.meta.projector import Projector
 from tiflow.raft.consensus.core import Core
 from tiflow.sched.apply import archive, checkpoints
 
 _WIPES = {"wipe": 0.005}
+_DATABASE = {"database": True, "revert_database": 0.0, "stop_database": 0.01, "clients": 0.4}
 PLANTS = {
     "compaction-before-archive": Plant(
         (Edit(Core, "_continue_snapshot", "self._external.require(self._needed)", "True"),),
@@ -29,7 +33,7 @@ PLANTS = {
         seeds=(2, 4, 11),
     ),
     "change-written-twice": Plant(
-        (Edit(ArchiveCopy, "_step", "await asyncio.to_thread(self._file.position)", "0"),),
+        (Edit(ArchiveCopy, "_step", "await asyncio.to_thread(self._file.extent)", "Extent()"),),
         changes={"kill": 0.005},
         seeds=(0, 1, 2),
     ),
@@ -100,6 +104,36 @@ PLANTS = {
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
         changes={"slow_threads": 0.01, "members": 3, "clients": 0.4},
+        seeds=(0,),
+    ),
+    "expires-before-mirror": Plant(
+        (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
+        changes=_DATABASE,
+        seeds=(0,),
+    ),
+    "expiry-leaves-files": Plant(
+        (Edit(archive, "expire_archived", "_drop_checkpoints(draft, job.uid)", "pass"),),
+        changes={"clients": 0.4},
+        seeds=(0,),
+    ),
+    "large-checkpoints-not-mirrored": Plant(
+        (Edit(MirrorSource, "_from_archive", "self._checkpoints(record.uid)", "{}"),),
+        changes=_DATABASE,
+        seeds=(0,),
+    ),
+    "deletion-forgotten-too-soon": Plant(
+        (Edit(Archive, "_due", "if self.mirror is None", "if True"),),
+        changes=_DATABASE,
+        seeds=(0,),
+    ),
+    "checkpoints-not-mirrored-again": Plant(
+        (Edit(Projector, "_failed", "self._source.restart()", "pass"),),
+        changes=_DATABASE,
+        seeds=(0,),
+    ),
+    "horizon-ignored": Plant(
+        (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
+        changes={"clients": 0.4, "isolate": 0.01, "members": 3},
         seeds=(0,),
     ),
 }

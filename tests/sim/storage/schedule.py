@@ -1,4 +1,4 @@
-"""Random schedules of the archive and the checkpoints, each reproducible by its seed."""
+"""Random schedules of the archive, the checkpoints and the metadata database, each reproducible by its seed."""
 
 from random import Random
 from unittest import mock
@@ -9,8 +9,18 @@ from tests.sim.storage.clients import INLINE_BYTES_MAX
 from tests.sim.storage.world import FAULTS, StorageWorld
 from tiflow.master.archive import checkpoints, values
 from tiflow.master.archive import copy as archive_copy
-from tiflow.meta import archive_file
+from tiflow.meta import archive_file, projector, schema
 from tiflow.raft.consensus.library import Limits
+from tiflow.sched.apply import prune
+
+#: a schedule lasts only seconds
+PROJECTOR_INTERVALS = {
+    "PAUSE_S": 0.05,
+    "CHECK_INTERVAL_S": 0.5,
+    "BACKOFF_S_MIN": 0.05,
+    "BACKOFF_S_MAX": 0.2,
+    "REFUSED_RETRY_S": 0.3,
+}
 
 
 def run(seed, *, changes=None, steps=STEPS, trace=None):
@@ -25,15 +35,21 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     )
     changes = dict(changes or {})
     rates = {name: changes.pop(name, rng.choice((0.0, 0.002, 0.006))) for name in FAULTS}
+    has_database = changes.pop("database", rng.random() < 0.5)
     weather, page_jobs = weather.replace(**changes), rng.choice((1, 3, 200))
+    horizon_step = rng.choice((10, archive_file.HORIZON_STEP))
     with (
         simulation(long_timeouts=False) as clock,
         mock.patch.object(checkpoints, "INLINE_BYTES_MAX", INLINE_BYTES_MAX),
         mock.patch.object(archive_file, "PAGE_JOBS", page_jobs),
         mock.patch.object(archive_copy, "PAGE_JOBS", page_jobs),
         mock.patch.object(values, "ROUND_S", rng.choice((0.03, values.ROUND_S))),
+        mock.patch.object(archive_file, "HORIZON_STEP", horizon_step),
+        mock.patch.object(prune, "DELETIONS_KEPT", 0),
+        mock.patch.object(schema, "ensure"),
+        mock.patch.multiple(projector, **PROJECTOR_INTERVALS),
     ):
-        world = StorageWorld(weather, rng, clock, trace, rates)
+        world = StorageWorld(weather, rng, clock, trace, rates, has_database=has_database)
         try:
             world.on_leader(world.clients.set_up, "start")
             for _ in range(steps):
@@ -44,4 +60,5 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
                 master.loop.close()
     world.counts.update({"archive changes": world.model.state.archived, "terms": len(world.ledger.leaders)})
     world.counts["unarchived"] = sum(job.was_archived for job in world.model.jobs.values())
+    world.counts["expired with a database" if has_database else "expired"] = world.model.state.expired_total
     return world.counts

@@ -28,7 +28,8 @@ def test_schedules_make_progress_and_violate_no_invariant():
 
     for what in ("small puts", "large puts", "gets", "fenced", "archive changes", "pages fetched", "files fetched"):
         assert counts[what] >= 5, counts
-    assert counts["unarchived"], counts
+    for what in ("unarchived", "expired", "expired with a database"):
+        assert counts[what], counts
 
 
 @pytest.mark.parametrize("name", PLANTS)

@@ -4,18 +4,21 @@ from collections import Counter
 
 from tests.sim.raft.world import SETTLE_S, World
 from tests.sim.storage.clients import StorageClients
+from tests.sim.storage.database import Database
 from tests.sim.storage.environment import CALL_TIMEOUT_S
 from tests.sim.storage.master import Master
 from tests.sim.storage.model import Model
 
-FAULTS = ("slow_threads", "damage_archive", "damage_file")
+FAULTS = ("slow_threads", "damage_archive", "damage_file", "stop_database", "revert_database")
 STEP_S = 0.002  # so that threads end while the network is busy
 EVENTS_PER_STEP = 4  # a request needs more events than one of tests.sim.raft
 
 
 class StorageWorld(World):
-    def __init__(self, weather, rng, clock, trace, rates):
-        self.model = Model(weather.members)
+    def __init__(self, weather, rng, clock, trace, rates, *, has_database):
+        self.database = Database(clock) if has_database else None
+        self.archive_limits = rng.choice((0, 1_000, 1 << 40)), rng.choice((1, 3_000))  #: age in ms, and bytes
+        self.model = Model(weather.members, self.database)
         self.counts = Counter()
         super().__init__(weather, rng, clock, trace)
         self.clients = StorageClients(self)
@@ -65,6 +68,22 @@ class StorageWorld(World):
             self.note("damage", master.name, name)
             master.files.values[name], master.lost_data = None, True
 
+    def _stop_database(self):
+        if self.database is not None:
+            seconds = self.rng.choice((0.05, 0.3, 1.0))
+            self.note("database", "down", f"for {seconds} s")
+            self.database.down_until = self.clock.now + seconds
+
+    def _revert_database(self):
+        if self.database is None:
+            return
+        if self.rng.random() < 0.6:
+            self.database.back_up()
+            return
+        self.note("database", "reverted", "")
+        self.database.revert()
+        self.model.database_reverted()
+
     def wipe(self, member):
         super().wipe(member)
         member.archive.set_aside()
@@ -101,6 +120,8 @@ class StorageWorld(World):
             master.disk.repair()
             master.paused_until = master.slow_until = 0.0
             master.archive.damaged = False  # unless it was noticed
+        if self.database is not None:
+            self.database.down_until = 0.0
         end = max(self.clock.now, *(master.threads_slow_until for master in self.members.values())) + CALL_TIMEOUT_S
         self.run_until(lambda: self.clock.now > end, SETTLE_S, "end their requests")
         self.on_leader(self.clients.read_all, "answer reads")
@@ -122,3 +143,10 @@ class StorageWorld(World):
         self.run_until(self._settled, SETTLE_S, "agree")
         for master in masters:
             self.model.check_archive(master.name, master.archive)
+        if self.database is not None:
+            self.run_until(self._is_mirrored, SETTLE_S, "update the database")
+            self.model.check_database()
+
+    def _is_mirrored(self):
+        mirrors = [master.mirror for master in self.members.values() if master.node.is_leader]
+        return bool(mirrors) and not any(mirrors[0].status()[field] for field in ("behind", "refused", "error"))

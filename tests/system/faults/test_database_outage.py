@@ -18,11 +18,12 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
 from tiflow.client.client import Client
 from tiflow.errors import TiflowError
-from tiflow.master.archive.rows import StateSource
+from tiflow.master.archive.rows import job_row, pack_for_mirror, with_spec
 from tiflow.meta.records import JobRow
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, open_engine
 from tiflow.raft.backup import read_member
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.prune import archive_of
 
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "0"))
 
@@ -82,7 +83,7 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
         machine = Machine()
         read_member(cluster.data_dir(name) / "raft", machine)
         newest = max(newest, machine, key=lambda one: one.state.revision)
-    written = list(StateSource(newest, cluster_id(url)).batch(0, 1_000_000).written)
+    state, jobs = newest.state, newest.state.jobs.values()
     engine = open_engine(url)
     with engine.connect() as connection:
         columns = [JOBS.c[name] for name in JobRow.__struct_fields__]
@@ -93,21 +94,13 @@ def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
         for uid, kind in connection.execute(events):
             history.setdefault(uid, []).append(kind)
     engine.dispose()
-    assert rows == {one.job.uid: one.job for one in written}
-    assert archives == {one.job.uid: one.archive for one in written if one.archive is not None}
+    assert rows == {job.uid: with_spec(job_row(job, state.groups_of(job)), job) for job in jobs}
+    assert archives == {job.uid: pack_for_mirror(archive_of(state, job)) for job in jobs if job.ended_at_ms}
     assert set(ids) <= {row.id for row in rows.values()}
     assert set(history) == set(rows)
     for row in rows.values():
         if row.id in ids:
             assert history[row.uid] == ["submitted", "started", "ended"], row.id
-
-
-def cluster_id(url: str) -> str:
-    engine = open_engine(url)
-    with engine.connect() as connection:
-        id: str = connection.execute(sa.text("SELECT cluster_id FROM projection")).scalar_one()
-    engine.dispose()
-    return id
 
 
 @pytest.mark.tier(1)

@@ -1,16 +1,18 @@
-"""A database of each kind, and a small substitute for the replicated state."""
+"""A database of each kind, and a small substitute for the source of the projector."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from typing import Any
 from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
 
 from tests.support.mysql import Server
+from tiflow.meta import projector
 from tiflow.meta.queries import History
-from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion
-from tiflow.meta.tables import TERMINAL, open_engine
+from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion, Position
+from tiflow.meta.tables import METADATA, TERMINAL, open_engine
 
 CLUSTER = "c0ffee"
 
@@ -29,6 +31,39 @@ def server(mysql: Server) -> Iterator[Server]:
     yield mysql
     if not mysql.running:
         mysql.start()
+
+
+@pytest.fixture(autouse=True)
+def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, seconds in {
+        "PAUSE_S": 0.005,
+        "CHECK_INTERVAL_S": 0.1,
+        "BACKOFF_S_MIN": 0.05,
+        "BACKOFF_S_MAX": 0.1,
+    }.items():
+        monkeypatch.setattr(projector, name, seconds)
+    monkeypatch.setattr(projector, "REFUSED_RETRY_S", 0.05)
+
+
+def backup(url: str) -> dict[sa.Table, list[dict[str, Any]]]:
+    engine = open_engine(url)
+    with engine.connect() as connection:
+        saved = {
+            table: list(map(dict, connection.execute(sa.select(table)).mappings()))
+            for table in METADATA.sorted_tables
+        }
+    engine.dispose()
+    return saved
+
+
+def revert(url: str, saved: dict[sa.Table, list[dict[str, Any]]]) -> None:
+    engine = open_engine(url)
+    with engine.begin() as connection:
+        for table, rows in saved.items():
+            connection.execute(table.delete())
+            if rows:
+                connection.execute(table.insert(), rows)
+    engine.dispose()
 
 
 def drop_tables(url: str) -> None:
@@ -77,16 +112,15 @@ class State:
         self.revision = 0
         self.jobs: dict[int, JobRow] = {}
         self.deleted: dict[int, int] = {}  #: uid -> revision
-        self.asked: list[tuple[int, int]] = []
-        self.persisted = self.pruned = 0
+        self.asked: list[int] = []
 
     def put(self, id: str, uid: int = 0, **fields: object) -> int:
         self.revision += 1
         uid = uid or self.revision
         values: dict[str, object] = {
-            "cluster_id": self.cluster_id,
             "state": "Created",
             "type": "command",
+            "info": b"info",
             "spec": b"\x00spec\xff",
             "priority": 50,
             "total": 10,
@@ -107,26 +141,31 @@ class State:
         """Apply a command that changes no job."""
         self.revision += 1
 
-    def job_revisions(self) -> list[tuple[int, int]]:
-        return [(job.uid, job.mod_revision) for job in self.jobs.values()]
+    def position(self) -> Position:
+        return Position(self.revision)
 
-    def versions(self, uids: Collection[int]) -> list[tuple[int, Iterable[JobVersion]]]:
-        return [(uid, [self.version(self.jobs[uid])]) for uid in uids if uid in self.jobs]
+    def restart(self) -> None:
+        pass
 
-    def version(self, row: JobRow) -> JobVersion:
-        return JobVersion(row, (self.event(row),), self.archive(row))
+    def read_value(self, file: str) -> bytes:
+        raise NotImplementedError
 
-    def batch(self, after: int, limit: int) -> Batch:
-        """Return a batch as the masters do: ordered by last write; a full batch ends at the revision of its last
-        job."""
-        self.asked.append((after, limit))
-        rows = sorted(
-            (job for job in self.jobs.values() if job.mod_revision > after), key=lambda job: job.mod_revision
-        )
-        to = self.revision if len(rows) <= limit else rows[limit - 1].mod_revision
-        deleted = [uid for uid, revision in self.deleted.items() if after < revision <= to]
-        written = [self.version(row) for row in rows[:limit]]
-        return Batch(to, iter(written), tuple(deleted), persisted=self.persisted, pruned=self.pruned)
+    async def unknown(self, uids: Collection[int]) -> list[int]:
+        return [uid for uid in uids if uid not in self.jobs]
+
+    async def version(self, uid: int) -> JobVersion | None:
+        return self._version(self.jobs[uid]) if uid in self.jobs else None
+
+    async def batch(self, after: Position, refused: Collection[int]) -> Batch:
+        self.asked.append(after.revision)
+        return self.changes(after.revision)
+
+    def changes(self, after: int = 0) -> Batch:
+        written = tuple(self._version(row) for row in self.jobs.values() if row.mod_revision > after)
+        return Batch(self.position(), written, tuple(uid for uid, at in self.deleted.items() if at > after))
+
+    def _version(self, row: JobRow) -> JobVersion:
+        return JobVersion(row.uid, row, (self.event(row),), self.archive(row))
 
     @staticmethod
     def event(row: JobRow) -> EventRow:

@@ -1,36 +1,76 @@
-"""The time of a query does not depend on the size of a master's archive."""
+"""A master's archive: what its queries cost, which jobs expire, and how its list of changes is bounded."""
 
 import sqlite3
 from contextlib import closing
 
 import sqlalchemy as sa
 
-from tiflow.meta.archive_file import ArchiveFile, Page
+from tiflow.meta import archive_file
+from tiflow.meta.archive_file import ArchiveFile, Extent, Page
 from tiflow.meta.job_records import JobRecord
-from tiflow.meta.records import EventRow
+from tiflow.meta.records import EventRow, JobRow
 
 JOBS = 20_000
 FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
-SELECT n, 'job-' || n, '', iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', 0, 1, 1, 0, 0, 1, 1, 1, n, NULL
+SELECT n, 'job-' || n, iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', 0, 0, 1, 1, 0, 0, 1, 1, n, n, 1, x''
 FROM numbers
 """
+
+
+def record(uid, state="Finished"):
+    """Return a job of 100 bytes that has ended at the time `uid`."""
+    counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
+    times = {"submitted_at_ms": 0, "ended_at_ms": uid, "mod_revision": uid}
+    row = JobRow(
+        uid=uid, id=f"job-{uid}", state=state, type="command", spec=b"", archived_bytes=100, **counts, **times
+    )
+    return JobRecord(uid, row, body=b"body")
+
+
+def append(archive, *records):
+    after = archive.extent().position
+    return archive.write(Page(after, after + len(records), tuple(enumerate(records, after + 1))))
+
+
+def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
+    with closing(ArchiveFile(tmp_path)) as archive:
+        append(archive, record(1, "Failed"), record(2, "Canceled"), record(3), record(4, "Failed"), record(5))
+
+        def expirable(ended_before_ms, size_bytes_max, kept=(), limit=9):
+            return [job.uid for job in archive.expirable(ended_before_ms, size_bytes_max, kept, limit)]
+
+        assert expirable(0, 500) == []
+        assert expirable(3, 500) == expirable(3, 300) == [1, 2]
+        assert expirable(0, 499) == [3]
+        assert expirable(0, 200) == [3, 5, 1]
+        assert expirable(2, 0) == [1, 3, 5, 2, 4]
+        assert expirable(0, 400, kept={3}) == [5]
+        assert expirable(9, 0, limit=2) == [1, 2]
+        assert append(archive, record(1), JobRecord(2, deleted=True), JobRecord(9, deleted=True)).size_bytes == 400
+
+
+def test_changes_of_removed_jobs_are_dropped_and_a_master_that_needs_them_notices(tmp_path, monkeypatch):
+    monkeypatch.setattr(archive_file, "HORIZON_STEP", 4)
+    with closing(ArchiveFile(tmp_path)) as archive:
+        append(archive, record(1))
+        for uid in range(2, 8):
+            extent = append(archive, record(uid), JobRecord(uid, deleted=True))
+        page = archive.read(0, extent.position)
+
+    assert (extent, page.horizon) == (Extent(13, 8, 100), 8)
+    assert [number for number, _ in page.changes] == [1, 9, 10, 11, 12, 13]
+    assert [Extent(position).can_take(page) for position in (0, 7, 8)] == [True, False, True]
+    assert [Extent(2, horizon).can_take(page) for horizon in (4, 8, 12)] == [False, True, False]
 
 
 def test_a_change_that_adds_events_is_read_without_the_other_rows_of_its_job(tmp_path):
     changes = tuple((at, JobRecord(7, events=(EventRow(7, at, 1, 0, "paused", ""),))) for at in (1, 2, 3))
     with closing(ArchiveFile(tmp_path)) as archive:
-        archive.write(Page(0, 4, (*changes, (4, JobRecord(7, body=b"large")))))
+        archive.write(Page(0, 4, (*changes, (4, JobRecord(7, job=record(7).job, body=b"large")))))
 
         assert archive.read(0, 3) == Page(0, 3, changes)
-
-
-def test_a_job_that_was_imported_in_parts_is_read_once(tmp_path):
-    with closing(ArchiveFile(tmp_path)) as archive:
-        archive.write(Page(0, 3, tuple((at + 1, JobRecord(7, body=b"x", offset=at)) for at in range(3))))
-
-        assert archive.read(0, 3) == Page(0, 3, ((3, JobRecord(7, body=b"xxx")),))
 
 
 def test_no_query_reads_all_jobs(tmp_path):
@@ -45,13 +85,15 @@ def test_no_query_reads_all_jobs(tmp_path):
             connection.set_progress_handler(lambda: instructions.append(None), 1)
 
         def uids(**filters: object) -> list[int]:
-            return [row.uid for row in archive.history.list_jobs(2, ended_only=True, **filters)]
+            return [row.uid for row in archive.history.list_jobs(2, **filters)]
 
         assert uids() == uids(state="Finished") == [JOBS, JOBS - 1]
         assert uids(state="Failed") == uids(state="Failed", before_uid=JOBS, after_uid=1) == [5]
         assert (uids(before_uid=7), uids(state="Finished", before_uid=7)) == ([6, 5], [6, 4])
         assert [job.uid for job in archive.history.ended("job-7")] == [7]
         assert archive.history.archived("job-7") is None
-        assert archive.history.archived_revisions(range(100)) == {}
+        assert archive.history.archived_revisions([7]) == {7: 7}
+        assert [job.uid for job in archive.expirable(3, JOBS, (), 9)] == [1, 2]
+        assert [job.uid for job in archive.expirable(0, -2, (), 9)] == [1, 2]
 
         assert 0 < len(instructions) < JOBS

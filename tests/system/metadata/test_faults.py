@@ -26,12 +26,12 @@ DISK_MB = 350 if MYSQL_ROOT else 200
 
 async def check_recovery(projector: Projector, state: State, url: str) -> None:
     """Check that the projector recovers without help, and that the database is complete."""
-    await until(lambda: projector.available and projector.revision == state.revision)
+    await until(lambda: not projector.error and projector.position.revision == state.revision)
     assert in_database(url) == state.jobs
 
 
 def has_error(projector: Projector, *words: str) -> bool:
-    error = projector.last_error or ""
+    error = projector.error
     return any(word in error for word in words)
 
 
@@ -45,7 +45,7 @@ async def test_a_wrong_password(server: Server) -> None:
     projector = projector_of(late, state)
     async with running(projector):
         await until(lambda: has_error(projector, "Access denied for user 'late'"))
-        assert "new" not in str(projector.last_error)
+        assert "new" not in projector.error
         server.execute("ALTER USER 'late'@'%' IDENTIFIED BY 'new'")
         await check_recovery(projector, state, url)
     server.execute("DROP USER 'late'@'%'")
@@ -75,7 +75,7 @@ async def test_tables_that_were_dropped(server: Server) -> None:
         await check_recovery(projector, state, url)
         server.execute(f"RENAME TABLE `{name}`.jobs TO `{name}`.away")
         state.put("job", 1, state="Running")
-        projector.wake(state.revision)
+        projector.wake()
         await until(lambda: has_error(projector, "doesn't exist"))
         server.execute(f"RENAME TABLE `{name}`.away TO `{name}`.jobs")
         await check_recovery(projector, state, url)
@@ -94,7 +94,7 @@ async def test_a_read_only_server(server: Server) -> None:
         server.execute("SET GLOBAL read_only = 1")
         try:
             state.put("late")
-            projector.wake(state.revision)
+            projector.wake()
             await until(lambda: has_error(projector, "read-only", "read_only"))
         finally:
             server.execute("SET GLOBAL read_only = 0")
@@ -147,12 +147,12 @@ async def test_a_connection_that_is_lost_during_a_transaction(server: Server) ->
                 cursor = root.cursor()
                 cursor.execute(f"LOCK TABLES `{name}`.jobs WRITE")
                 state.put(f"late-{number}")
-                projector.wake(state.revision)
+                projector.wake()
                 waiting = (
                     f"SELECT id FROM information_schema.processlist WHERE db = '{name}' AND state LIKE 'Waiting%'"
                 )
                 await until(partial(kill_one, server, waiting))
-                await until(lambda: not projector.available)
+                await until(lambda: bool(projector.error))
                 cursor.execute("UNLOCK TABLES")
             await check_recovery(projector, state, url)
 
@@ -190,7 +190,7 @@ async def test_a_full_disk(tmp_path: Path) -> None:
                 filler.write_bytes(bytes(free))
                 for number in range(40):
                     state.put(f"large-{number}", spec=os.urandom(1 << 20))
-                projector.wake(state.revision)
+                projector.wake()
                 # InnoDB either rejects the write or stops the server
                 await until(
                     lambda: has_error(projector, "full", "No space", "Disk", "Lost connection", "Can't connect")

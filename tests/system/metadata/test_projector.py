@@ -1,6 +1,7 @@
 """The projector against real databases: after any fault, the database finally has the state of the masters."""
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -12,19 +13,31 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from tests.support.mysql import PASSWORD, Server
-from tests.system.metadata.conftest import CLUSTER, State, create_database, history_of
+from tests.system.metadata.conftest import (
+    CLUSTER,
+    State,
+    backup,
+    create_database,
+    drop_tables,
+    history_of,
+    refusing_large,
+    revert,
+)
 from tiflow.errors import InvalidArgument
 from tiflow.meta.projector import Projector, Source
-from tiflow.meta.records import Batch, JobRow
+from tiflow.meta.records import Batch, JobRow, Position
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOBS, PROJECTION, open_engine
-from tiflow.meta.writer import ForeignCluster, Position, Store
+from tiflow.meta.writer import ForeignWriter, Store
 
 WITHIN_S = 30.0
 
 
-def projector_of(url: str, source: Source, cluster_id: str = CLUSTER, *, check_interval_s: float = 0.3) -> Projector:
-    """Return a projector with shorter intervals than in production."""
-    return Projector(url, cluster_id, source, pause_s=0.005, backoff_s_max=0.1, check_interval_s=check_interval_s)
+def projector_of(url: str, source: Source, cluster_id: str = CLUSTER, *, term: int = 1) -> Projector:
+    return Projector(open_engine(url), cluster_id, term, source)
+
+
+def store_of(url: str, cluster_id: str = CLUSTER, *, term: int = 1) -> Store:
+    return Store(open_engine(url), cluster_id, term, State().read_value)
 
 
 @asynccontextmanager
@@ -38,12 +51,12 @@ async def running(*projectors: Projector) -> AsyncIterator[None]:
             with suppress(asyncio.CancelledError):
                 await task
         for projector in projectors:
-            projector.close()
+            projector._store._engine.dispose()
 
 
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(WITHIN_S):
-        while not condition():  # noqa: ASYNC110  noqa: ASYNC110  the projector has no event for this
+        while not condition():  # noqa: ASYNC110  the projector has no event for this
             await asyncio.sleep(0.005)
 
 
@@ -62,17 +75,14 @@ async def test_the_database_follows_the_state(url: str) -> None:
     first = state.put("first")
     projector = projector_of(url, state)
     async with running(projector):
-        await until(lambda: projector.revision == 1)
+        await until(lambda: projector.position.revision == 1)
         state.put("first", first, state="Running", started_at_ms=1_700_000_000_500)
         state.put("second", spec=bytes(range(256)) * 16_384)  # 4 MiB, the maximum size of a spec
         state.tick()
-        projector.wake(state.revision)
-        assert projector.lag == 3
-        await until(lambda: projector.revision == 4)
+        projector.wake()
+        await until(lambda: projector.position.revision == 4)
     assert in_database(url) == state.jobs
-    assert projector.lag == 0
-    assert projector.available
-    assert projector.last_error is None
+    assert not projector.error
 
 
 async def test_deleted_jobs_are_removed_and_their_ids_can_be_reused(url: str) -> None:
@@ -80,17 +90,18 @@ async def test_deleted_jobs_are_removed_and_their_ids_can_be_reused(url: str) ->
     old, kept = state.put("a"), state.put("b")
     projector = projector_of(url, state)
     async with running(projector):
-        await until(lambda: projector.revision == 2)
+        await until(lambda: projector.position.revision == 2)
         engine = open_engine(url)
         with engine.begin() as connection:
             checkpoints = [
-                {"uid": uid, "key": "k", "value": b"v", "attempt": 1, "updated_at_ms": 1} for uid in (old, kept)
+                {"uid": uid, "key": "k", "value": b"v", "attempt": 1, "updated_at_ms": 1, "file": ""}
+                for uid in (old, kept)
             ]
             connection.execute(JOB_CHECKPOINTS.insert(), checkpoints)
         state.delete(old)
         new = state.put("a")
-        projector.wake(state.revision)
-        await until(lambda: projector.revision == state.revision)
+        projector.wake()
+        await until(lambda: projector.position.revision == state.revision)
         with engine.connect() as connection:
             assert connection.scalars(sa.select(JOB_CHECKPOINTS.c.uid)).all() == [kept]
         engine.dispose()
@@ -100,23 +111,13 @@ async def test_deleted_jobs_are_removed_and_their_ids_can_be_reused(url: str) ->
 
 async def test_ids_differ_by_case(url: str) -> None:
     state = State()
-    state.put("Job")
-    state.put("job")
+    state.put("Job", state="Failed")
+    state.put("job", state="Failed")
     projector = projector_of(url, state)
     async with running(projector):
-        await until(lambda: projector.revision == 2)
+        await until(lambda: projector.position.revision == 2)
     with history_of(url) as history:
-        assert [history.get_job(id) for id in ("Job", "job", "JOB")] == [state.jobs[1], state.jobs[2], None]
-
-
-async def test_catching_up_takes_a_hundred_rows_at_a_time(url: str) -> None:
-    state = State()
-    for number in range(250):
-        state.put(f"job-{number}")
-    projector = projector_of(url, state)
-    async with running(projector):
-        await until(lambda: projector.revision == 250)
-    assert state.asked[:3] == [(0, 100), (100, 100), (200, 100)]
+        assert [[job.uid for job in history.ended(id)] for id in ("Job", "job", "JOB")] == [[1], [2], []]
 
 
 async def test_changes_share_a_transaction(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,17 +137,18 @@ async def test_changes_share_a_transaction(url: str, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(asyncio, "sleep", sleep)
     state = State()
     state.put("job")
-    projector = Projector(url, CLUSTER, state, pause_s=pause_s)
+    monkeypatch.setattr("tiflow.meta.projector.PAUSE_S", pause_s)
+    projector = projector_of(url, state)
     async with running(projector):
         await until(has_paused.is_set)
         for _ in range(99):
             state.put("job")
-            projector.wake(state.revision)
+            projector.wake()
             await asyncio.sleep(0.002)
-        assert projector.revision == 1
+        assert projector.position.revision == 1
 
         may_continue.set()
-        await until(lambda: projector.revision == 100)
+        await until(lambda: projector.position.revision == 100)
     assert len(state.asked) < 5
 
 
@@ -154,56 +156,34 @@ async def test_a_new_leader_continues_at_the_revision_of_the_database(url: str) 
     state = State()
     state.put("first")
     async with running(before := projector_of(url, state)):
-        await until(lambda: before.revision == 1)
+        await until(lambda: before.position.revision == 1)
     state.put("second")
     state.asked.clear()
     async with running(after := projector_of(url, state)):
-        await until(lambda: after.revision == 2)
-    assert state.asked[0][0] == 1
+        await until(lambda: after.position.revision == 2)
+    assert state.asked[0] == 1
     assert in_database(url) == state.jobs
 
 
-async def test_a_projector_can_run_again(url: str) -> None:
-    state = State()
-    projector = projector_of(url, state)
-    for number in range(3):
-        state.put(f"job-{number}")
-        async with running(projector):
-            await until(lambda: projector.revision == state.revision)
-    assert in_database(url) == state.jobs
-
-
-def test_only_one_of_two_writers_updates_the_database(url: str) -> None:
+def test_a_deposed_leader_cannot_write_even_at_the_right_position(url: str) -> None:
     state = State()
     state.put("job", state="Running")
-    old_batch = state.batch(0, 10)
+    old_batch = state.changes()
     state.put("job", 1, state="Finished")
-    new_batch = state.batch(0, 10)
-    leader, deposed = Store(open_engine(url), CLUSTER), Store(open_engine(url), CLUSTER)
-    assert leader.position() == deposed.position() == Position(0, 0)
-    assert leader.advance(0, new_batch) == []
-    assert deposed.advance(0, replace(old_batch, deleted=(1,))) is None
-    assert deposed.position() == Position(2, 0)
-    leader.close()
-    deposed.close()
+    deposed, leader = store_of(url, term=1), store_of(url, term=2)
+    assert deposed.claim() == leader.claim() == Position()
+
+    assert not deposed.write(Position(), old_batch)
+    assert leader.write(Position(), state.changes())
+    assert not leader.write(Position(), old_batch), "the position has moved"
+    assert not deposed.write(Position(2), replace(old_batch, deleted=(1,)))
+
+    with pytest.raises(ForeignWriter, match="the leader of term 2 has written"):
+        deposed.claim()
     assert in_database(url) == state.jobs
 
 
-async def test_two_concurrent_projectors_lose_nothing(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    moves: list[tuple[int, int]] = []
-    misses = 0
-    advance = Store.advance
-
-    def counted(self: Store, read: int, batch: Batch, **options: Any) -> Any:
-        nonlocal misses
-        refused = advance(self, read, batch, **options)
-        if refused is not None:
-            moves.append((read, batch.to))
-        else:
-            misses += 1
-        return refused
-
-    monkeypatch.setattr(Store, "advance", counted)
+async def test_two_concurrent_projectors_lose_nothing(url: str) -> None:
     rng = random.Random(7)
     state = State()
     projectors = [projector_of(url, state) for _ in range(2)]
@@ -218,34 +198,30 @@ async def test_two_concurrent_projectors_lose_nothing(url: str, monkeypatch: pyt
             else:
                 state.put(f"job-{number}")
             for projector in projectors:
-                projector.wake(state.revision)
+                projector.wake()
             await asyncio.sleep(rng.random() * 0.01)
-        await until(lambda: all(projector.revision == state.revision for projector in projectors))
+        await until(lambda: all(projector.position.revision == state.revision for projector in projectors))
     assert in_database(url) == state.jobs
-    moves.sort()
-    assert [read for read, _ in moves] == [0, *(to for _, to in moves[:-1])], "each revision is moved from once"
-    assert misses, "there was no conflict"
 
 
 async def test_the_database_of_another_cluster_is_not_changed(url: str) -> None:
     other_state = State()
     other_state.put("theirs")
     async with running(other := projector_of(url, other_state)):
-        await until(lambda: other.revision == 1)
+        await until(lambda: other.position.revision == 1)
     own_state = State("decade")
     for _ in range(5):
         own_state.put("ours")
     projector = projector_of(url, own_state, "decade")
     with capture_logs() as logs:
         async with running(projector):
-            await until(lambda: not projector.available)
+            await until(lambda: bool(projector.error))
             await asyncio.sleep(0.3)  # wait for some more attempts
-    assert projector.last_error is not None
-    assert "belongs to cluster c0ffee, but this is decade" in projector.last_error
+    assert "belongs to cluster c0ffee, but this is decade" in projector.error
     assert [entry["event"] for entry in logs] == ["metadata_refused"]
     assert in_database(url) == other_state.jobs
-    with pytest.raises(ForeignCluster):
-        Store(open_engine(url), "decade").position()
+    with pytest.raises(ForeignWriter):
+        store_of(url, "decade").claim()
 
 
 async def test_a_projector_stops_writing_if_the_cluster_id_changes(url: str) -> None:
@@ -253,14 +229,14 @@ async def test_a_projector_stops_writing_if_the_cluster_id_changes(url: str) -> 
     state.put("job")
     projector = projector_of(url, state)
     async with running(projector):
-        await until(lambda: projector.revision == 1)
+        await until(lambda: projector.position.revision == 1)
         engine = open_engine(url)
         with engine.begin() as connection:
             connection.execute(PROJECTION.update().values(cluster_id="restored"))
         engine.dispose()
         state.put("late")
-        projector.wake(state.revision)
-        await until(lambda: not projector.available)
+        projector.wake()
+        await until(lambda: bool(projector.error))
     assert list(in_database(url)) == [1]
 
 
@@ -269,20 +245,18 @@ async def test_a_database_that_is_ahead_of_the_masters_is_not_changed(url: str) 
     for _ in range(5):
         state.put("job")
     async with running(before := projector_of(url, state)):
-        await until(lambda: before.revision == 5)
+        await until(lambda: before.position.revision == 5)
     kept = dict(state.jobs)
     lost = State()
     lost.put("other")
     projector = projector_of(url, lost)
     async with running(projector):
-        await until(lambda: not projector.available)
-        assert "the database is at revision 5, which the masters (now at 1) had not reached" in str(
-            projector.last_error
-        )
+        await until(lambda: bool(projector.error))
+        assert "the database is at revision 5, which the masters (now at 1) had not reached" in str(projector.error)
         for _ in range(9):
             lost.put("other")
-        projector.wake(lost.revision)
-        await until(lambda: "the masters (now at 10) had not reached" in str(projector.last_error))
+        projector.wake()
+        await until(lambda: "the masters (now at 10) had not reached" in projector.error)
     assert in_database(url) == kept, "the database has another history, even if the masters pass its revision"
 
 
@@ -296,21 +270,20 @@ async def test_a_server_is_brought_up_to_date_after_each_crash(server: Server) -
     async def work(steps: int) -> None:
         for _ in range(steps):
             state.put(f"job-{rng.randrange(50)}", rng.randrange(1, 50), succeeded=state.revision)
-            projector.wake(state.revision)
+            projector.wake()
             await asyncio.sleep(0.002)
 
     with capture_logs() as logs:
         async with running(projector):
             await work(50)
-            await until(lambda: projector.revision > 0)
+            await until(lambda: projector.position.revision > 0)
             for _ in range(2):
                 server.kill()
                 await work(100)
-                await until(lambda: not projector.available)
-                assert projector.lag > 0
+                await until(lambda: bool(projector.error))
                 await asyncio.to_thread(server.start)
                 await work(50)
-                await until(lambda: projector.revision == state.revision)
+                await until(lambda: projector.position.revision == state.revision and not projector.error)
     assert in_database(url) == state.jobs
     assert [entry["event"] for entry in logs] == ["metadata_unavailable", "metadata_available"] * 2
     unavailable = logs[0]
@@ -321,22 +294,22 @@ async def test_a_server_is_brought_up_to_date_after_each_crash(server: Server) -
 
 
 async def test_the_projector_continues_after_an_error_of_its_source(url: str) -> None:
-    state = State()
-    state.put("job")
     broken = True
 
     class Broken(State):
-        def batch(self, after: int, limit: int) -> Batch:
+        async def batch(self, after: Position, refused: Any) -> Batch:
             if broken:
                 raise ZeroDivisionError("a bug")
-            return state.batch(after, limit)
+            return await super().batch(after, refused)
 
-    projector = projector_of(url, Broken())
+    source = Broken()
+    source.put("job")
+    projector = projector_of(url, source)
     with capture_logs() as logs:
         async with running(projector):
-            await until(lambda: projector.last_error == "a bug")
+            await until(lambda: projector.error == "a bug")
             broken = False
-            await until(lambda: projector.revision == 1)
+            await until(lambda: projector.position.revision == 1 and not projector.error)
     assert [entry["event"] for entry in logs] == ["metadata_failed", "metadata_available"]
 
 
@@ -356,32 +329,53 @@ async def test_the_projector_continues_after_an_error_of_its_source(url: str) ->
 )
 def test_an_invalid_url_is_refused(url: str, error: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        Projector(url, CLUSTER, State())
+        open_engine(url)
     assert str(refused.value).startswith("[metadata] url: ")
     assert error in str(refused.value)
     assert "secret" not in str(refused.value)
 
 
-async def test_a_reverted_database_is_brought_up_to_date(url: str) -> None:
-    """Here the backup contains one job, and another one that was deleted later."""
+@pytest.mark.parametrize("how", ["older", "empty"])
+async def test_an_idle_leader_brings_a_reverted_database_up_to_date(url: str, how: str) -> None:
     state = State()
-    kept, gone = state.put("kept"), state.put("gone", state="Running")
-    state.put("unknown", state="Running")
+    kept, gone = state.put("kept", state="Running"), state.put("gone", state="Running")
     projector = projector_of(url, state)
     async with running(projector):
-        await until(lambda: projector.revision == 3)
-    for number in range(5):
-        state.put(f"later-{number}")
-    state.put("kept", kept, state="Finished")
-    # the masters have seen the database at their revision, and have pruned jobs that it had
-    del state.jobs[gone], state.jobs[3]
-    state.revision += 1
-    state.persisted, state.pruned = state.revision, 2
-    with capture_logs() as logs:
-        async with running(projector):
-            await until(lambda: projector.revision == state.revision)
-            await until(lambda: len(logs) == 2)
-    assert in_database(url) == state.jobs
-    assert "up to 2 jobs were pruned" in projector.revert_note
-    assert [entry["event"] for entry in logs] == ["metadata_reverted", "metadata_unknown_jobs_deleted"]
-    assert logs[1]["ids"] == ["gone", "unknown"]
+        await until(lambda: projector.position.revision == 2)
+        saved = backup(url)
+        state.put("kept", kept, state="Finished")
+        state.delete(gone)
+        projector.wake()
+        await until(lambda: projector.position.revision == state.revision)
+        state.deleted.clear()  # the masters have dropped the note
+        with capture_logs() as logs:
+            revert(url, saved) if how == "older" else drop_tables(url)
+            await until(lambda: bool(projector.revert_note) and projector.position.revision == state.revision)
+            await until(lambda: in_database(url) == state.jobs)
+    assert [entry["event"] for entry in logs if entry["event"] == "metadata_reverted"] == ["metadata_reverted"]
+
+
+async def test_a_job_that_the_database_rejects_is_reported_and_does_not_block_the_others(
+    url: str, request: pytest.FixtureRequest
+) -> None:
+    state = State()
+    store_of(url).claim()
+    state.put("small")
+    large = state.put("large", spec=os.urandom(1 << 20))
+    state.put("later")
+    small = {uid: row for uid, row in state.jobs.items() if uid != large}
+    with refusing_large(url, lambda: request.getfixturevalue("server")):
+        async with running(projector := projector_of(url, state)):
+            await until(lambda: projector.position.revision == state.revision)
+            found = in_database(url)
+            assert found.pop(large).spec == b""
+            assert found == small
+            state.put("last")
+            projector.wake()
+            await until(lambda: not projector.error and projector.position.revision == state.revision)
+            assert list(projector.refused) == [large]
+        async with running(successor := projector_of(url, state, term=2)):
+            await until(lambda: list(successor.refused) == [large])
+    async with running(after := projector_of(url, state, term=3)):
+        await until(lambda: in_database(url) == state.jobs)
+        await until(lambda: not after.refused)

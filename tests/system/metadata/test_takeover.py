@@ -1,72 +1,106 @@
 """A cluster takes over the database of a lost cluster."""
 
+from pathlib import Path
+
 import pytest
-import sqlalchemy as sa
-from msgspec import msgpack
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from tests.system.metadata.conftest import State
-from tests.system.metadata.test_history import write
-from tests.system.metadata.test_projector import in_database
-from tiflow.errors import FailedPrecondition
-from tiflow.master.archive import takeover
-from tiflow.meta.checkpoints import Checkpoints, ForeignDatabase, Holder, Write
-from tiflow.meta.moving import Source
-from tiflow.meta.tables import JOB_FENCES, open_engine
-from tiflow.meta.takeover import adopt, find, foreign_jobs
-from tiflow.sched.state.commands import RestoreJob
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tests.system.metadata.masters import Master, mirrored
+from tests.system.metadata.test_mirror import GROUPS, LARGE
+from tests.system.metadata.test_projector import in_database, store_of
+from tests.unit.sched.test_prune import finished
+from tiflow.config.master import MasterConfig
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition, OutcomeUnknown
+from tiflow.master.archive.checkpoints import Holder
+from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
+from tiflow.meta.tables import JOBS, open_engine
+from tiflow.meta.takeover import adopt, find
+from tiflow.meta.writer import ForeignWriter
+from tiflow.sched.state.commands import AnyCommand, SubmitJob
+from tiflow.spec.model import Attachment, Blob, JobSpec, Python
 
 
-class Proposals(list[RestoreJob]):
-    async def propose(self, command: RestoreJob) -> None:
-        self.append(command)
+class FailingMaster(Master):
+    """Loses its leadership after each command of a kind that it has not proposed before."""
+
+    def __init__(self, directory: Path, cluster_id: str) -> None:
+        super().__init__(directory, cluster_id)
+        self._seen: set[object] = set()
+
+    async def propose(self, command: AnyCommand, term: int | None = None) -> object:
+        reply = await super().propose(command, term)
+        kind = type(command), getattr(command, "token", "")
+        if kind not in self._seen:
+            self._seen.add(kind)
+            raise OutcomeUnknown("the leadership was lost")
+        return reply
 
 
-async def test_a_job_that_cannot_be_restored_does_not_block_the_others(url: str) -> None:
-    spec = JobSpec("good", (GroupSpec("g", Command(("true",))),))
-    state = State("lost")
-    good = state.put("good", state="Running", spec=msgpack.encode(spec))
-    bare = state.put("bare", state="Running", spec=b"")
-    odd = state.put("odd", spec=b"\xc1")
-    write(url, state)
+async def take_over(master: Master, url: str) -> bool:
     engine = open_engine(url)
-    lost_leader, holder = Checkpoints(engine, "lost", 1), Holder(good, "", 1)
-    lost_leader.raise_fence(holder)
-    assert lost_leader.write([Write(holder, "k", b"v", 7)]) == [None]
-    lost = find(engine, "new")
-    assert lost is not None
-    proposals = Proposals()
+    async with master.leading(url, writes=False) as archive, Scope("takeover") as scope:
+        takeover = Takeover(MasterConfig(), engine, "new", master.cluster.machine, master, archive.checkpoints)
+        try:
+            await takeover.run(scope, wanted=True)
+        except OutcomeUnknown:
+            return False
+        finally:
+            engine.dispose()
+    return True
+
+
+async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_continue(url: str, tmp_path: Path):
+    lost = Master(tmp_path / "lost", "lost")
+    async with lost.leading(url) as archive:
+        good, bare, done = lost.cluster.submit("good"), lost.cluster.submit("bare"), finished(lost.cluster, "done")
+        lost.cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "pool", lost.cluster.now_ms))
+        lost.cluster.apply(SubmitJob(JobSpec("heir", GROUPS), "heir", lost.cluster.now_ms, from_uid=done.uid))
+        for uid, key, value in ((good.uid, "small", b"1"), (good.uid, "large", LARGE), (done.uid, "small", b"2")):
+            await archive.checkpoints.put(Holder(uid, "", 3), key, value)
+        await mirrored(archive)
+    engine = open_engine(url)
+    with engine.begin() as connection:
+        connection.execute(JOBS.update().where(JOBS.c.uid == bare.uid).values(spec=b""))
+    before = find(engine, "new")
+
+    new = FailingMaster(tmp_path / "new", "new")
     with capture_logs() as logs:
-        for row in lost.jobs:
-            await takeover._restore(row, lost, proposals)  # type: ignore[arg-type]
-    assert [proposal.spec for proposal in proposals] == [spec]
-    assert [entry["job_id"] for entry in logs if entry["event"] == "restore_refused"] == ["bare", "odd"]
+        assert any([await take_over(new, url) for _ in range(10)])
 
-    assert adopt(engine, lost, "new", {good: lost.floor + 1})
-
-    assert find(engine, "new") is None
-    assert not adopt(engine, lost, "newer", {}), "another cluster was faster"
-    assert {uid: row.state for uid, row in in_database(url).items()} == {bare: "Failed", odd: "Failed"}
-    assert Checkpoints(engine, "new", 1).get(lost.floor + 1, "k").value == b"v"  # type: ignore[union-attr]
-    with engine.connect() as connection:
-        assert connection.execute(sa.select(JOB_FENCES)).all() == []
-    with pytest.raises(ForeignDatabase, match="belongs to cluster new, but this is lost"):
-        lost_leader.write([Write(holder, "k", b"late", 7)])
+    assert {entry["job_id"] for entry in logs if entry["event"] == "job_cannot_continue"} == {"bare", "pool"}
+    jobs = new.state.jobs
+    assert {id: job.paused for id, job in jobs.items()} == {"good": False, "pool": True, "heir": False}
+    assert "its calls and their results are lost" in jobs["pool"].restore_note
+    async with new.leading(url) as archive:
+        await mirrored(archive)
+        for id, key, value in (("good", "small", b"1"), ("good", "large", LARGE), ("heir", "small", b"2")):
+            assert (await archive.checkpoints.get(Holder(jobs[id].uid, "", 1), key)).value == value
+        assert (await archive.job("done")).jobs["done"].uid == done.uid
+    states = {row.id: row.state for row in in_database(url).values()}
+    assert states == {"good": "Created", "bare": "Failed", "done": "Finished", "pool": "Paused", "heir": "Created"}
+    assert await take_over(new, "sqlite:////no/such/directory.db"), "later leaders do not need the database"
+    assert not adopt(engine, before, "newer", {}), "another cluster was faster"
+    with pytest.raises(ForeignWriter, match="belongs to cluster new"):
+        store_of(url, "lost").claim()
     engine.dispose()
 
 
-def test_a_database_from_which_the_metadata_has_moved_is_not_taken_over(url: str) -> None:
-    state = State("lost")
-    state.put("canceled-later", state="Running")
-    write(url, state)
-    engine = open_engine(url)
-    Source(engine, "lost").abandon(100)
-
-    with pytest.raises(FailedPrecondition, match="is outdated"):
-        find(engine, "new")
-    assert (find(engine, "new", required=False), foreign_jobs(engine, "lost")) == (None, 0)
-    engine.dispose()
+@pytest.mark.parametrize(
+    ("of_job", "of_group", "reason"),
+    [
+        ({}, {"secrets": {"KEY": "file:/key"}}, ""),
+        ({"open": True}, {}, "its calls and their results are lost"),
+        ({}, {"work": Python("module:function", durable=True)}, "its steps are lost"),
+        ({}, {"attachments": (Attachment(Blob("0" * 64, 10), "pack"),)}, "its uploaded code or data is lost"),
+        ({}, {"secrets": {"DB": "default/db"}}, "store default/db again"),
+    ],
+)
+def test_a_job_needs_more_than_its_spec(of_job: dict[str, object], of_group: dict[str, object], reason: str):
+    found = why_it_cannot_continue(JobSpec("j", (replace(GROUPS[0], **of_group),), **of_job))
+    assert reason in found
+    assert bool(reason) == bool(found)
 
 
 def test_a_database_without_an_owner_cannot_be_taken_over(url: str) -> None:

@@ -12,9 +12,10 @@ import pytest
 from tests.support.cluster import Cluster, channel_of, eventually
 from tests.support.mysql import Server
 from tests.system.faults.test_database_outage import metadata
-from tiflow.errors import NotFound
+from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 #: records in the first file that it runs, and waits for the second file
 MARK = """
@@ -69,6 +70,10 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     client.run_command(["true"], id="gone")
     client.wait("gone", timeout_s=20)
     client.delete("gone")
+    client.secrets.put("default/db", "password")
+    client.submit(
+        JobSpec("secretive", (GroupSpec("g", Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1}),))
+    )
     lost_id = client.cluster_status().cluster_id
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
@@ -81,8 +86,12 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     eventually(lambda: "jobs_restored" in logs(cluster), within_s=30)
     eventually(lambda: client.cluster_status().metadata.state == "available", within_s=30)
     assert client.cluster_status().cluster_id != lost_id
-    assert [result.value for result in client.results("done")] == [-1, -2, -3]
-    assert client.get("done").uid == done.uid
+    with pytest.raises(FailedPrecondition, match="has no results"):
+        list(client.results("done"))
+    assert (client.get("done").uid, client.get("done").state) == (done.uid, "Finished")
+    assert "job_cannot_continue" in logs(cluster)
+    assert client.get("secretive").state == "Paused"
+    assert "job secretive cannot continue after the restore: its secrets" in cluster.cli("status").stdout
     assert client.get("half").uid > half.uid + 1_000_000
     assert client.get("paused").state == "Paused"
     with pytest.raises(NotFound):

@@ -1,4 +1,4 @@
-"""Archived jobs can be used as before, on the masters and in a database."""
+"""Archived jobs can be used as before, with and without a metadata database."""
 
 import os
 import time
@@ -19,11 +19,11 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec
 #: Jobs are archived while a file exists. Archives have several parts, and the state remembers two ids.
 PATCH = """
 import os, msgspec, tiflow.master.archive.archive as archive, tiflow.master.leader.leader as leader
-import tiflow.meta.records as records, tiflow.sched.apply.prune as prune
+import tiflow.meta.writer as writer
 due = archive.Archive._due
 archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None
 archive.PRUNE_INTERVAL_S = archive.PINNED_S = 0.1
-records.ARCHIVE_PART_BYTES, prune.ARCHIVE_BYTES_MAX = 5_000, 100
+writer.PART_BYTES = 5_000
 leader.LIMITS = msgspec.structs.replace(leader.LIMITS, archived_ids_max=2)
 """
 TRUE = (GroupSpec("main", Command(("true",))),)
@@ -42,7 +42,7 @@ def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
     while pages[-1].next:
         pages.append(client.list(limit=2, before_uid=pages[-1].next))
     lines = cluster.get("m1").encode().splitlines(keepends=True)
-    metrics = [line for line in lines if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_", b"tiflow_metadata_a"))]
+    metrics = [line for line in lines if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_"))]
     found = {"pages": pages, "failed": client.list(state="failed"), "metrics": metrics}
     found |= {"counts": client.cluster_status().jobs, "schedules": client.schedules.list()}
     for id in (job.id for job in client.list() if job.ended):

@@ -1,13 +1,11 @@
-"""Archived jobs and checkpoints on masters without a database: failures, backups, and moves to MySQL and back."""
+"""Archived jobs and checkpoints on masters without a database: failures and backups."""
 
 import json
 import os
 import shutil
-import threading
 import zipfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +49,6 @@ def fill(client: tiflow.Client) -> None:
         add_job(client, id)
     client.cancel("archived")
     client.cancel("deleted")
-    # its archive needs several entries of the log
     client.run_python("builtins:len", [LARGE, os.urandom(1_500_000)], id="results").wait()
     eventually(lambda: client.cluster_status().pruned == 3)
 
@@ -63,7 +60,7 @@ def contents(client: tiflow.Client) -> dict[str, Any]:
     found: dict[str, Any] = {"values": [result.value for result in client.results("results")]}
     for job in client.list():
         checkpoints = client.checkpoints(job.id)
-        values = {one: hash(checkpoints.get(one.key)) for one in checkpoints.list() if one.key != "counter"}
+        values = {one: hash(checkpoints.get(one.key)) for one in checkpoints.list()}
         found[job.id] = client.get(job.id).state, list(client.events(job.id)), values
     return found
 
@@ -85,9 +82,7 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     patches = dict.fromkeys(("m1", "m2", "m3"), SHORT_LOG)
     cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE, patches=patches, tls=True)
     client = cluster.client()
-    assert client.cluster_status().metadata.place == "masters", "from the first request on"
     fill(client)
-    assert not list(cluster.directory.glob("*/metadata.db"))
     cluster.kill("m1")
     client.delete("deleted")
     expected = contents(client)
@@ -208,53 +203,3 @@ def damaged_copies(path: Path) -> Iterator[Path]:
     for content in (data[:100_000] + bytes([data[100_000] ^ 1]) + data[100_001:], data[:-100]):
         copy.write_bytes(content)
         yield copy
-
-
-@contextmanager
-def counting(client: tiflow.Client) -> Iterator[None]:
-    """Write a counter during the block, and check that each read returns the last write."""
-    checkpoints, stop = client.checkpoints("active", attempt=2), threading.Event()
-
-    def count() -> None:
-        number = 0
-        while not stop.is_set():
-            checkpoints.put("counter", b"%d" % (number := number + 1))
-            assert checkpoints.get("counter") == b"%d" % number
-
-    with ThreadPoolExecutor(1) as thread:
-        counted = thread.submit(count)
-        try:
-            yield
-        finally:
-            stop.set()
-        counted.result()
-
-
-def test_the_metadata_moves_to_mysql_and_back_while_it_is_used(new_cluster, own_server):
-    own_server.start()
-    url = own_server.create_database("tiflow")
-    cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE)
-    client = cluster.client(timeout_s=60)
-    fill(client)
-    expected = contents(client)
-    nowhere = "127.0.0.1:1/none"
-    for wrong in (f"u:secret@{nowhere}", f"u:a@secret@{nowhere}", f"{nowhere}?password=secret", f"{nowhere}?foo=1"):
-        with pytest.raises(tiflow.TiflowError, match=r"nothing has been moved|more than one @|no option") as refused:
-            client.move_metadata(f"mysql+pymysql://{wrong}")
-        assert "secret" not in str(refused.value)
-
-    with counting(client):
-        assert "are in mysql" in cluster.cli("metadata", "move", "--to", url).stdout
-        client.transfer_leadership()
-        assert contents(client) == expected
-        eventually(lambda: not any(files(cluster, name) for name in cluster.masters))
-        client.move_metadata("masters")
-        assert contents(client) == expected
-
-        client.delete("deleted")  # the database still has it
-        del expected["deleted"]
-        client.move_metadata(url)
-        client.move_metadata("masters")
-        own_server.kill()
-        cluster.kill(cluster.wait_leader())
-        assert contents(client) == expected

@@ -18,7 +18,7 @@ from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
 from tiflow.sched.apply.admission import admit
-from tiflow.sched.apply.checkpoints import COPIED, IMPORTED
+from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.prune import archive_of, prunable
 from tiflow.sched.apply.unarchive import unarchive_commands
@@ -45,10 +45,10 @@ from tiflow.sched.state.commands import (
     DrainExecutor,
     EndTimers,
     Entry,
+    ExpireArchived,
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
-    ImportJobs,
     MarkState,
     NoteBuild,
     OpenJoining,
@@ -61,6 +61,7 @@ from tiflow.sched.state.commands import (
     PutSecret,
     RecordSteps,
     RegisterExecutor,
+    ReleaseFiles,
     RerunLost,
     RestoreJob,
     ResumeJob,
@@ -73,7 +74,6 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimits,
     SetProject,
-    SetStorage,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -90,8 +90,6 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import (
-    DATABASE,
-    MASTERS,
     AccessToken,
     ArchivedJob,
     Deleted,
@@ -331,6 +329,7 @@ class Recorder:
         """Set other limits, and restore a job of a lost cluster."""
         limits = ClusterLimits(*(limit + 1 for limit in astuple(ClusterLimits())))
         restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
+        restored = replace(restored, reason="its steps are lost")
         self.propose(SetLimits(limits), RestoreJob("lost", 5), restored, MarkState())
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
@@ -538,21 +537,18 @@ class Recorder:
             self.propose(stop, stop, StopWorkers(row.uid, row.attempt + 1, "one", 0, 1))
 
     def use_storage(self, step: int) -> None:
-        """The metadata moves from a database to the masters, and jobs write checkpoints."""
+        """Jobs write checkpoints."""
         uids = list(self.machine.state.job_ids)
         uid, file = uids[step % len(uids)], f"{step:03}-file"
         puts = Saved("small", 1, 2, self.now_ms, b"v"), Saved("large", 99_999, 2, self.now_ms, file=file)
         if step == 20:
-            imported = WriteCheckpoints(1, IMPORTED, 0, puts, fences={"": 2})
-            self.propose(SetStorage(DATABASE, "mysql://db", "001"), imported, ImportJobs(((1, b"r"), (uid, b"r"))))
-            back = SetStorage(MASTERS, old_place=DATABASE)
-            self.propose(back, WriteCheckpoints(uid, COPIED, 1, puts), DeleteArchived((1,)))
+            self.propose(ReleaseFiles("001"), WriteCheckpoints(uid, COPIED, 1, puts))
         elif step > 20:
             write = WriteCheckpoints(uid, "w", 2, puts[step % 2 :], ("small",), f"{step + 1:03}")
             self.propose(write, replace(write, attempt=1))
 
     def use_archive(self) -> None:
-        """A job with many rows is archived, returns, is archived again, and is deleted there."""
+        """A job with many rows is archived, returns, is archived again, expires, and is deleted."""
         state = self.machine.state
         self.propose(RegisterExecutor("uid-8", "boot", "e8", "h8:1", 70))
         spec, token = JobSpec("rows", (GroupSpec("g", Command(("false",)), 70),)), f"{7:032}#"
@@ -563,7 +559,10 @@ class Recorder:
         ends = tuple(TaskEvent(placement, at, at + 1, "failed", error=str(at), final=True) for at in range(70))
         self.propose(TaskEvents("uid-8", incarnation, ends))
         parts = unarchive_commands(archive_of(state, state.jobs["rows"]), [Saved("small", 1, 2, 3, b"v")])
-        for commands in (parts, [DeleteArchived((), (ArchivedJob("rows", uid, "Failed", 1, 2),))]):
+        archived = ArchivedJob("rows", uid, "Failed", 1, 2)
+        expiry = ExpireArchived(state.expired_total, (archived,))
+        removal = [expiry, expiry, ExpireArchived(9, ()), DeleteArchived(replace(archived, expired=True))]
+        for commands in (parts, removal):
             if "rows" in state.jobs:
                 self.propose(PruneJobs(state.revision, ((uid, state.jobs["rows"].mod_revision),)), *commands)
         self.propose(*(kind("job-19", reason="why") for kind in (PauseJob, ResumeJob, CancelJob)))

@@ -16,14 +16,14 @@ from tiflow.spec.model import JobSpec
 
 @pytest.fixture
 def service() -> JobService:
-    """A leader whose metadata moves during each barrier."""
+    """A leader that stops leading during each barrier."""
     raft = Mock(barrier=AsyncMock(side_effect=lambda _: context.set_leader(None)))
     context = context_of(lone_replica(Machine(), raft))
     context.set_leader(Mock(), Mock(with_id=AsyncMock(side_effect=Unavailable("not complete yet"))))
     return JobService(context)
 
 
-async def test_a_list_is_not_empty_at_the_end_of_a_move(service: JobService):
+async def test_a_list_is_not_empty_because_the_leader_has_stopped(service: JobService):
     with pytest.raises(Unavailable):
         await service.list_jobs(api.ListJobs(), Caller(Principal("user", "", "admin")))
 

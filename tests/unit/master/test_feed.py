@@ -222,7 +222,7 @@ def test_a_client_gets_only_the_jobs_and_deletions_of_its_projects():
     assert first_message(master, "grid:gone/g", 0, ("blue",))["data"] is None
     cluster.apply(SetFormat(FORMAT))
     after = cluster.state.revision
-    cluster.apply(DeleteArchived((), (ArchivedJob("archived", 99, "Finished"),)))
+    cluster.apply(DeleteArchived(ArchivedJob("archived", 99, "Finished")))
     assert [first_message(master, "jobs", after, own)["event"] for own in ((), ("blue",))] == ["changes", "reset"]
 
 

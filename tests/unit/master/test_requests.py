@@ -42,7 +42,6 @@ WRITES = {
     "DeleteProject",
     "DeleteSchedule",
     "DrainExecutor",
-    "MoveMetadata",
     "WriteValue",
     "KeepBlobs",
     "WriteBlobs",

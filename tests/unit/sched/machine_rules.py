@@ -544,7 +544,7 @@ class Rules(Base):
 
     @rule(behind=st.sampled_from([0, 0, 9]), stale=st.booleans())
     def prune(self, behind: int, stale: bool) -> None:
-        """Prune jobs that the copy in `mirror`, which stands for the database, contains."""
+        """Archive ended jobs. The copy in `mirror` stands for the database."""
         persisted = max(0, self.mirrored - behind)
         pairs = tuple((job.uid, job.mod_revision - stale) for job in self.jobs)
         left = self.apply(PruneJobs(persisted, pairs))
@@ -552,6 +552,5 @@ class Rules(Base):
         assert left == len(gone) <= len(pairs) * (not stale)
         for uid in gone:
             assert self.mirror[uid].ended_at_ms
-            assert self.mirror[uid].mod_revision <= persisted
             assert not self.reference.jobs[uid].alive
             del self.mirror[uid], self.reference.jobs[uid]

@@ -17,12 +17,11 @@ from tiflow.master.archive.rows import pack_archive
 from tiflow.master.views.schedules import schedule_info
 from tiflow.meta.queries import unpack_archive
 from tiflow.sched.apply import unarchive
-from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state import commands
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import MASTERS, ArchivedJob, ResultRow
+from tiflow.sched.state.model import ArchivedJob, ResultRow
 from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -32,7 +31,6 @@ GROUPS = (GroupSpec("g", Command(("true",))),)
 def current_cluster() -> Cluster:
     cluster = Cluster()
     cluster.apply(commands.SetFormat(commands.FORMAT))
-    cluster.apply(commands.SetStorage(MASTERS))
     return cluster
 
 
@@ -88,9 +86,7 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
     for table in ("ended", "results", "stories", "checkpoints", "archived_jobs", "summary", "spec_bytes", "steps"):
         assert getattr(cluster.state, table) == getattr(before, table), table
     for id, job in before.jobs.items():
-        assert replace(cluster.state.jobs[id], mod_revision=job.mod_revision, has_inherited=False) == replace(
-            job, unarchived=True
-        )
+        assert replace(cluster.state.jobs[id], mod_revision=job.mod_revision) == replace(job, unarchived=True)
 
 
 def test_a_job_does_not_return_in_part_or_after_its_deletion():
@@ -115,7 +111,7 @@ def test_a_schedule_shows_and_deletes_its_archived_runs():
         cluster.apply(commands.CancelJob(id))
         prune_all(cluster)
         restart(cluster)
-    cluster.apply(commands.DeleteArchived((), (ArchivedJob("e", run.uid, "Canceled"),)))
+    cluster.apply(commands.DeleteArchived(ArchivedJob("e", run.uid, "Canceled")))
 
     state = cluster.state
     assert [run.id for run in schedule_info(state, state.schedules["s"]).runs] == ["d", "c"]
@@ -158,12 +154,31 @@ def test_the_next_submission_of_a_known_client_is_accepted_with_a_slow_clock():
         assert cluster.apply(commands.SubmitJob(JobSpec(id, GROUPS), token, cluster.now_ms - 60_000)).id == id
 
 
-@pytest.mark.parametrize("is_copied", [False, True])
-def test_a_job_that_ran_without_the_checkpoints_of_its_predecessor_still_gets_them(is_copied: bool):
+def test_an_expiry_frees_the_id_and_counts_once_even_if_the_job_is_deleted_later():
     cluster = current_cluster()
-    job = replace(finished(cluster, "j"), from_uid=1)
-    cluster.apply(commands.WriteCheckpoints(job.uid, COPIED, int(is_copied)))
+    jobs = tuple(ArchivedJob(id, finished(cluster, id).uid, "Finished") for id in "abc")
+    prune_all(cluster)
+    expiry = commands.ExpireArchived(0, jobs[:1])
 
-    *_, last = unarchive.unarchive_commands(archive_of(cluster.state, job), (), has_checkpoints=True)
+    assert [cluster.apply(expiry), cluster.apply(expiry)] == [1, 0]
+    restart(cluster)
 
-    assert last.job.has_inherited == is_copied
+    assert (cluster.state.job_counts(), cluster.state.deleted) == ({"Finished": 2}, {})
+    cluster.apply(commands.DeleteArchived(replace(jobs[0], expired=True)))
+    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"Finished": 2}, [jobs[0].uid])
+    assert cluster.apply(commands.SubmitJob(JobSpec("a", GROUPS), "other", cluster.now_ms)).uid > jobs[0].uid
+
+
+def test_a_schedule_deletes_a_run_that_has_expired():
+    """Otherwise the metadata database would keep more runs than the schedule's `keep`."""
+    cluster = current_cluster()
+    cluster.apply(commands.PutSchedule("s", JobSpec("", GROUPS), "* * * * *", "UTC", "t", "skip", "skip", 1, 1))
+    uids = []
+    for id in "abc":
+        uids.append(cluster.apply(commands.TriggerSchedule("s", id, id, cluster.now_ms)).uid)
+        cluster.apply(commands.CancelJob(id))
+        prune_all(cluster)
+        if id == "a":
+            cluster.apply(commands.ExpireArchived(0, cluster.state.schedules["s"].archived_runs))
+
+    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"Canceled": 2}, uids[:1])

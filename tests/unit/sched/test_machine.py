@@ -362,7 +362,15 @@ def tables(state: State) -> dict[str, Any]:
     numbers = ("format", "revision", "now_ms", "wall_ms", "next_placement")
     of_jobs = ("jobs", "groups", "placements", "ended", "retries", "results", "deleted")
     others = ("executors", "drains", "hold", "projects", "schedules")
-    metadata = ("events", "submissions", "persisted", "pruned_total", "restored_from", "restored_at_ms")
+    metadata = (
+        "events",
+        "submissions",
+        "persisted",
+        "pruned_total",
+        "expired_total",
+        "restored_from",
+        "restored_at_ms",
+    )
     return {name: getattr(state, name) for name in (*numbers, *of_jobs, *others, *metadata)}
 
 

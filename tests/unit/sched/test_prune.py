@@ -1,4 +1,4 @@
-"""Jobs that are moved to the metadata database, and jobs of a lost cluster that are restored from it."""
+"""Jobs that are moved to the archive, and jobs of a lost cluster that are restored from the metadata database."""
 
 import pytest
 from msgspec import msgpack
@@ -17,12 +17,10 @@ from tiflow.sched.state.commands import (
     CancelJob,
     CloseGroups,
     DeleteJob,
-    PauseJob,
     Place,
     PlaceTasks,
     PruneJobs,
     RestoreJob,
-    ResumeJob,
     SetProject,
     SubmitJob,
 )
@@ -61,35 +59,35 @@ def test_an_ended_job_is_pruned_and_an_active_one_is_not(cluster: Cluster):
 
     assert set(cluster.state.jobs) == {"waiting"}
     assert (cluster.state.pruned_total, cluster.state.results) == (1, {})
-    assert cluster.state.deleted == {}, "a pruned job remains in the database"
+    assert cluster.state.deleted == {}, "a pruned job was not deleted"
     assert prune_all(cluster) == 0
 
 
-def test_a_job_is_not_pruned_before_the_database_has_its_last_version(cluster: Cluster):
+def test_a_job_is_not_pruned_if_it_has_changed_since_the_leader_has_looked(cluster: Cluster):
     job = finished(cluster, "done")
     revision = cluster.state.revision
 
-    assert cluster.apply(PruneJobs(job.mod_revision - 1, ((job.uid, job.mod_revision),))) == 0
     assert cluster.apply(PruneJobs(revision, ((job.uid, job.mod_revision - 1),))) == 0
     assert cluster.apply(PruneJobs(revision, ((job.uid, job.mod_revision),) * 2)) == 1
 
 
-def test_events_and_notes_of_deletions_are_dropped_when_the_database_has_them(cluster: Cluster):
-    job = finished(cluster, "deleted")
-    cluster.apply(DeleteJob("deleted"))
-    between = cluster.state.revision
-    cluster.submit("a")
-    cluster.submit("b")
-    assert set(cluster.state.deleted) == {job.uid}
-    assert len(cluster.state.events) == 2
+def test_notes_of_deletions_stay_until_the_database_has_them_and_they_are_not_among_the_newest(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(prune, "DELETIONS_KEPT", 1)
+    state, revisions = cluster.state, []
+    for id in "abc":
+        finished(cluster, id)
+        cluster.apply(DeleteJob(id))
+        revisions.append(state.revision)
 
-    cluster.apply(PruneJobs(between))
-    assert cluster.state.deleted == {}
-    assert len(cluster.state.events) == 2
-    cluster.apply(PruneJobs(between + 1))
-    assert list(cluster.state.events) == [cluster.state.jobs["b"].uid]
-    cluster.apply(PruneJobs(between))
-    assert cluster.state.persisted == between + 1, "it never decreases"
+    assert prunable(state, revisions[0] - 1, cluster.now_ms, 0) is None
+    for persisted, left in ((revisions[0], "bc"), (state.revision, "c")):
+        cluster.apply(prunable(state, persisted, cluster.now_ms, 0))
+        assert [note.job_id for note in state.deleted.values()] == list(left)
+    assert prunable(state, state.revision, cluster.now_ms, 0) is None
+    cluster.apply(PruneJobs(revisions[0]))
+    assert state.persisted == revisions[1], "it never decreases"
 
 
 def test_a_repeated_submission_of_a_pruned_job_does_not_run_it_again(cluster: Cluster):
@@ -130,7 +128,7 @@ def test_the_oldest_jobs_are_pruned_first_and_after_their_retention(
         return [job.id for job in ended if job.uid in uids]
 
     assert pruned(state.revision, 2 * DAY_MS) == ["j0", "j1", "j2"]
-    assert pruned(ended[1].mod_revision, 2 * DAY_MS) == ["j0", "j1"]
+    assert pruned(0, 2 * DAY_MS) == ["j0", "j1", "j2"], "the archive does not wait for the database"
     assert pruned(state.revision, 9 * DAY_MS) == []
     monkeypatch.setattr(prune, "JOBS_KEPT_MAX", 3)
     assert pruned(state.revision, 9 * DAY_MS) == ["j0"], "there are too many jobs"
@@ -249,14 +247,6 @@ class TestHistory:
         assert [event.revision for event in events] == sorted({event.revision for event in events})
         assert {event.at_ms for event in events} == {START_MS}
         assert (events[-1].state, events[-1].failed, events[-1].canceled) == ("Canceled", 7, 3)
-
-    def test_old_events_are_dropped_and_counted(self, cluster: Cluster):
-        job = cluster.submit("j")
-        for _ in range(50):
-            cluster.apply(PauseJob("j"))
-            cluster.apply(ResumeJob("j"))
-        record = cluster.state.events[job.uid]
-        assert (len(record.events), record.omitted) == (64, 37)
 
 
 class TestRestore:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched.apply.checkpoints import COPIED, IMPORTED, is_garbage
+from tiflow.sched.apply.checkpoints import COPIED, is_garbage
 from tiflow.sched.apply.prune import prunable
 from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commands import (
@@ -12,13 +12,13 @@ from tiflow.sched.state.commands import (
     CancelJob,
     DeleteArchived,
     DeleteJob,
+    ExpireArchived,
     PauseJob,
     ResumeJob,
     SetFormat,
-    SetStorage,
     WriteCheckpoints,
 )
-from tiflow.sched.state.model import DATABASE, MASTERS, Saved
+from tiflow.sched.state.model import ArchivedJob, Saved
 from tiflow.sched.state.snapshot import decode_state
 
 SMALL, LARGE = Saved("small", 1, 1, 0, b"v"), Saved("large", 100, 1, 0, file="1-hash")
@@ -30,13 +30,13 @@ def cluster():
     cluster.changes = []
     cluster.machine.on_archived = lambda number, change: cluster.changes.append(change)
     cluster.replies(SetFormat(FORMAT))
-    cluster.apply(SetStorage(MASTERS))
     yield cluster
     assert len(cluster.changes) == cluster.state.archived
     assert decode_state(b"".join(cluster.machine.snapshot())).checkpoints == cluster.state.checkpoints
 
 
-def test_a_file_is_kept_until_the_last_job_that_has_it_is_deleted(cluster):
+@pytest.mark.parametrize("removal", [DeleteArchived, lambda job: ExpireArchived(0, (job,))])
+def test_a_file_is_kept_until_the_last_job_that_has_it_is_removed(cluster, removal):
     old, new = cluster.submit("old"), cluster.submit("new")
     cluster.apply(WriteCheckpoints(old.uid, "", 1, (SMALL, LARGE), files_from="2"))
     cluster.apply(WriteCheckpoints(new.uid, COPIED, 1, (LARGE,)))
@@ -47,28 +47,20 @@ def test_a_file_is_kept_until_the_last_job_that_has_it_is_deleted(cluster):
     assert not is_garbage(cluster.state, LARGE.file)
     with pytest.raises(NotFound):
         cluster.apply(WriteCheckpoints(old.uid, "", 1, (SMALL,)))
-    cluster.apply(DeleteArchived((old.uid,)))
+    cluster.apply(removal(ArchivedJob("old", old.uid, "Canceled")))
     assert cluster.state.checkpoints == CheckpointTable()
     with pytest.raises(FailedPrecondition, match="was deleted"):
         cluster.apply(WriteCheckpoints(cluster.submit().uid, COPIED, 1, (LARGE,)))
 
 
-def test_a_late_copy_or_import_does_not_overwrite_newer_values(cluster):
+def test_a_late_copy_does_not_overwrite_newer_values(cluster):
     uid = cluster.submit().uid
     copy = WriteCheckpoints(uid, COPIED, 1, (SMALL,))
     cluster.replies(copy, WriteCheckpoints(uid, "", 1, deletions=("small",)))
 
-    cluster.replies(copy, WriteCheckpoints(uid, IMPORTED, 0, (SMALL,)))
+    cluster.replies(copy)
 
     assert cluster.state.checkpoints.of(uid).values == {}
-    cluster.apply(SetStorage(DATABASE, old_place=MASTERS))
-    with pytest.raises(FailedPrecondition, match="have been moved"):
-        cluster.apply(WriteCheckpoints(uid, "", 1, (SMALL,)))
-
-
-def test_a_late_decision_does_not_undo_a_move(cluster):
-    with pytest.raises(FailedPrecondition, match="has changed"):
-        cluster.apply(SetStorage(DATABASE))
 
 
 @pytest.mark.parametrize(

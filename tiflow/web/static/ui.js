@@ -25,7 +25,7 @@ const ICONS = {
 };
 const STATES = {
   ok: "finished succeeded alive healthy active follower leader",
-  bad: "failed lost unreachable down gone result-lost blocked",
+  bad: "failed lost unreachable down gone result-lost blocked stopped",
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
   pause: "paused pausing draining drained",

@@ -1,0 +1,75 @@
+"""Archived jobs expire on all masters, and a database that was added later answers for them."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+import tiflow
+from tests.support.cluster import eventually
+
+FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = archive.PRUNE_INTERVAL_S = 0.1"
+#: the loop that archives jobs has a bug, once a file exists
+BUG = """
+import os, tiflow.master.archive.archive as archive
+def forget_old(self):
+    if os.path.exists("fail-now"):
+        raise KeyError("injected")
+archive.Archive.forget_old = forget_old
+"""
+
+
+def archived_ids(cluster, name):
+    with closing(sqlite3.connect(cluster.data_dir(name) / "raft/archive.db")) as database:
+        return [id for (id,) in database.execute("SELECT id FROM jobs ORDER BY uid")]
+
+
+@pytest.mark.tier(2)
+@pytest.mark.mysql
+def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_cluster, mysql):
+    config = {"metadata": {"retention": "0s"}, "archive": {"size-max": "150KiB"}}
+    cluster = new_cluster(
+        masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST)
+    )
+    client = cluster.client()
+    client.run_command(["false"], id="failed", retries_max=0).wait(timeout_s=30)
+    client.run_python("operator:neg", [1], id="succeeded").wait(timeout_s=30)
+    eventually(lambda: client.cluster_status().archived == 2)
+    before = client.get("succeeded"), list(client.events("succeeded"))
+
+    url = mysql.create_database("added_later")
+    for name in cluster.masters:
+        cluster.kill(name)
+        cluster._processes[name].argv = [*cluster._processes[name].argv, "--metadata-url", url]
+        cluster.restart(name)
+        cluster.wait_leader()
+    for id in ("large", "larger"):
+        client.run_command(["true"], id=id, selectors=["nowhere"])
+        client.checkpoints(id, attempt=1).put("key", bytes(100_000))
+        client.cancel(id)
+
+    for name in cluster.masters:
+        eventually(lambda name=name: archived_ids(cluster, name) == ["larger"], within_s=30)
+    assert [job.id for job in client.list()] == ["larger", "large", "succeeded", "failed"]
+    assert (client.get("succeeded"), list(client.events("succeeded"))) == before
+    assert client.wait("failed", timeout_s=30).error
+    assert client.tasks("succeeded")
+    assert client.checkpoints("large").get("key") == bytes(100_000)
+    for needs_masters in (lambda: list(client.results("succeeded")), lambda: client.retry("failed")):
+        with pytest.raises(tiflow.FailedPrecondition, match="has expired on the masters"):
+            needs_masters()
+    assert client.run_command(["true"], id="failed").wait(timeout_s=30).state == "Finished"
+    client.delete("succeeded")
+    with pytest.raises(tiflow.NotFound):
+        client.get("succeeded")
+    eventually(lambda: not mysql.execute("SELECT uid FROM added_later.jobs WHERE id = 'succeeded'"))
+
+
+@pytest.mark.tier(2)
+def test_a_bug_in_the_loop_that_archives_jobs_stops_the_master(new_cluster):
+    cluster = new_cluster(masters=1, executors=0, patches={"m1": BUG})
+
+    (cluster.directory / "fail-now").touch()
+
+    assert cluster.wait_exit("m1") != 0
+    assert "injected" in cluster.log("m1")
