@@ -9,6 +9,7 @@ closed, without a goodbye, like machines that fail.
 
 # ruff: noqa: E402  gRPC reads its settings when it is imported
 
+from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.daemon import eventloop
 
 eventloop.prepare_grpc()
@@ -29,7 +30,7 @@ from tiflow import __version__
 from tiflow.base.ids import new_uid
 from tiflow.daemon.connections import raise_file_limit
 from tiflow.exec.net import session as real
-from tiflow.exec.net.pace import Pace
+from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.sched.apply.tasks import runs
@@ -56,11 +57,11 @@ class SimulatedExecutor:
         )
         self._hello.reads_more = True
         self._key = LocalKey.load("executor", name)
-        self._masters = cycle(masters)
+        self._search = LeaderSearch(masters, BACKOFF, RNG)
         self._leader = ""
         self._pace = Pace()
         self._received_at = 0.0
-        self._failures = self._seq = 0
+        self._seq = 0
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
         self._wake = eventloop.Wakeup()
         self._begin_incarnation()
@@ -74,7 +75,7 @@ class SimulatedExecutor:
 
     async def run(self) -> None:
         while True:
-            address, self._leader = self._leader or next(self._masters), ""
+            address, self._leader = self._search.address, ""
             try:
                 self._check_lease()
                 async with open_aio_channel(address, self._key, OPTIONS) as channel:
@@ -83,12 +84,8 @@ class SimulatedExecutor:
                 self._pace.take_timeout()
             except (grpc.RpcError, asyncio.InvalidStateError, ConnectionError):
                 pass
-            self._failures += 1
-            if not self._leader or self._failures > 1:
-                left_s = self._lease_until - monotonic()
-                await asyncio.sleep(
-                    self._pace.backoff_s(RNG, self._failures, left_s, knows_leader=bool(self._leader))
-                )
+            spread_s = self._pace.spread_s(self._lease_until - monotonic())
+            await asyncio.sleep(self._search.failed(address, self._leader, spread_s=spread_s))
 
     async def _run_stream(self, stream: Any) -> None:
         self._hello.held[:] = self._held()
@@ -172,7 +169,7 @@ class SimulatedExecutor:
     def _welcome(self, welcome: pb.Welcome) -> None:
         self._hello.cluster_id, self._hello.incarnation = welcome.cluster_id, welcome.incarnation
         self._pace = Pace.of(welcome)
-        self._failures = 0
+        self._search.reset()
         for placement in welcome.unknown:
             self._running.pop(placement, None)
 

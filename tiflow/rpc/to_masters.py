@@ -15,6 +15,8 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
+from tiflow.rpc.leader_search import Backoff, LeaderSearch
+from tiflow.rpc.options import Option, channel_options
 from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
     InvalidArgument,
@@ -40,34 +42,8 @@ FIRST_ATTEMPT_S_MAX = 2.0  #: the same while there are masters that were not tri
 STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent one may be dead
 SLOW_S = 2.0  #: time after which a person is told why a call waits
 BREAKS_MAX = 2
-BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5
+BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round of attempts
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
-MESSAGE_BYTES_MAX = 16 << 20
-
-OPTIONS = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.min_reconnect_backoff_ms", 2_000),  # in fact the time limit of a connection attempt
-    ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # finds a moved pod sooner (default: 30 s)
-    # Firewalls drop idle connections silently. Pings prevent that, and detect a dead connection within 9 s, which is
-    # before a call fails.
-    ("grpc.keepalive_time_ms", 5_000),
-    ("grpc.keepalive_timeout_ms", 4_000),
-    ("grpc.http2.ping_timeout_ms", 4_000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),  # unlimited
-)
-#: options of all servers; by default, they close connections on which clients ping as above
-SERVER_OPTIONS = (
-    ("grpc.so_reuseport", 0),  # a second process on the port must fail, not share it
-    # After this many new calls (default: 32), gRPC continues in its thread pool, where a flood starves the other
-    # connections. Without that, connections take turns after each read.
-    ("grpc.http2.max_requests_per_read", 10_000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
-)
 
 
 class MasterChannel:
@@ -108,7 +84,8 @@ class MasterChannel:
         self._name = () if self.uses_tls else ((USER, own_name().encode()),)
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
-        self._channels: dict[str, Any] = {}  #: address → channel
+        self._channels: dict[tuple[object, ...], Any] = {}  #: by the arguments of `channel`
+        self.times_closed = 0  #: lets a caller see that `close` has ended its call
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self.stale_address = ""  #: of a master that may answer reads from its own copy
         self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
@@ -158,28 +135,27 @@ class MasterChannel:
             OutcomeUnknown: A write may or may not have taken effect.
         """
         kind, data, write = type(request), api.encode_request(request), not request.reads
-        search = _Search(self, timeout_s or self.timeout_s)
+        attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:
-            address = search.next_address()
+            address = attempts.address
             metadata = self.metadata(address)
             try:
                 call = self.channel(address).unary_unary(api.path(kind))
-                reply = call(
-                    data, timeout=search.attempt_s() if kind.repeatable else self.timeout_s, metadata=metadata
-                )
+                limit_s = attempts.attempt_s() if kind.repeatable else self.timeout_s
+                reply = call(data, timeout=limit_s, metadata=metadata)
             except grpc.RpcError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
                 if not kind.repeatable and isinstance(unknown := from_rpc_error(error, write=True), OutcomeUnknown):
                     raise OutcomeUnknown(f"{unknown}; check whether the request has taken effect") from None
                 try:
-                    search.failed(address, error, write=write)
+                    attempts.failed(address, error, write=write)
                 except TiflowError as verdict:
-                    if search.may_have_succeeded and done_if is not None and isinstance(verdict, done_if):
+                    if attempts.may_have_succeeded and done_if is not None and isinstance(verdict, done_if):
                         return None  # type: ignore[return-value]  # for methods without a reply
                     raise
             else:
-                search.succeeded(address)
+                attempts.succeeded(address)
                 self._count_call()
                 return api.decode_reply(kind, reply)
 
@@ -217,9 +193,9 @@ class MasterChannel:
         `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
         A stream without `limit_s` makes no progress by being reopened, so its timeout restarts only a few times.
         """
-        search, breaks = _Search(self, self.timeout_s), 0
+        attempts, breaks = _Attempts(self, self.timeout_s), 0
         while True:
-            address = search.next_address()
+            address = attempts.address
             received, sent = False, request()
             kind, metadata = type(sent), self.metadata(address)
             method = self.channel(address).unary_stream(api.path(kind))
@@ -227,20 +203,22 @@ class MasterChannel:
             try:
                 for message in call:
                     received = True
-                    search.succeeded(address)
+                    attempts.succeeded(address)
                     yield api.decode_reply(kind, message)
                     if moves and address != self.preferred:
-                        search = _Search(self, self.timeout_s)
+                        attempts = _Attempts(self, self.timeout_s)
                         break
                 else:
                     return
             except grpc.RpcError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
-                if received and (limit_s is not None or (breaks := breaks + 1) <= BREAKS_MAX):
-                    search = _Search(self, self.timeout_s)
+                if received and limit_s is None:
+                    breaks += 1
+                if received and breaks <= BREAKS_MAX:
+                    attempts = _Attempts(self, self.timeout_s)
                 if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
-                    search.failed(address, error)
+                    attempts.failed(address, error)
             finally:
                 call.cancel()
 
@@ -264,6 +242,7 @@ class MasterChannel:
     def close(self) -> None:
         with self._lock:
             channels, self._channels = list(self._channels.values()), {}
+            self.times_closed += 1
         for channel in channels:
             channel.close()
 
@@ -275,36 +254,39 @@ class MasterChannel:
     ) -> None:
         self.close()
 
-    def channel(self, address: str) -> Any:
+    def channel(self, address: str, changes: tuple[Option, ...] = (), *, to_master: bool = True) -> Any:
+        """Return a channel to a master or an executor. This is the one cache of all channels of a client.
+
+        `changes` are the gRPC options that differ from the defaults."""
         tls = self.tls  # not under the lock, which `close` needs
+        key = address, changes, to_master
         with self._lock:
-            if address not in self._channels:
-                self._channels[address] = self.open_channel(address, tls, OPTIONS)
-            return self._channels[address]
+            if key not in self._channels:
+                self._channels[key] = self.open_channel(address, tls, channel_options(changes), to_master=to_master)
+            return self._channels[key]
 
 
-class _Search:
-    """The attempts of a call: which master to try next, for how long, and which error to raise in the end."""
+class _Attempts:
+    """The attempts of a call: how long each may take, when to give up, and which error to raise in the end."""
 
     def __init__(self, master: MasterChannel, timeout_s: float) -> None:
         self._master = master
         self._timeout_s = timeout_s
         self._began = time.monotonic()
-        self._queue = self._round()
-        self._first = self._queue[0]
-        self._backoff_s = BACKOFF_S_MIN
+        self._first = master.preferred
+        addresses = list(dict.fromkeys((self._first, *master.addresses)))
+        backoff = Backoff(BACKOFF_S_MIN / len(addresses), BACKOFF_S_MAX / len(addresses))
+        self._search = LeaderSearch(addresses, backoff)
         self._untried = set(master.addresses)
         self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
         self._hung_up = ""  #: address of a server that has closed a connection without TLS
         self._answer: TiflowError | None = None  #: the last one from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
 
-    def next_address(self) -> str:
-        if not self._queue:
-            time.sleep(max(0.0, min(self._backoff_s, self._left_s())))
-            self._backoff_s = min(BACKOFF_S_MAX, self._backoff_s * 2)
-            self._queue = self._round()
-        return self._queue.pop(0)
+    @property
+    def address(self) -> str:
+        """The master to try next."""
+        return self._search.address
 
     def attempt_s(self) -> float:
         limit_s = FIRST_ATTEMPT_S_MAX if len(self._untried) > 1 else ATTEMPT_S_MAX
@@ -316,7 +298,7 @@ class _Search:
             self._master.preferred = self._first = address
 
     def failed(self, address: str, failure: Any, *, write: bool = False) -> None:
-        """Process a failed attempt. Raise the final error, unless another attempt makes sense."""
+        """Process a failed attempt. Pause if another attempt makes sense; otherwise raise the final error."""
         error = from_rpc_error(failure, write=write)
         if isinstance(error, Unauthenticated) and (name := self._master.context):
             raise Unauthenticated(
@@ -341,14 +323,16 @@ class _Search:
             self._distrusted.clear()
         if self._answer and time.monotonic() - self._began >= SLOW_S:
             self._master.on_slow()
-        if (
-            isinstance(error, NotLeader)
-            and error.leader
-            and error.leader != address
-            and self._master.trusts(error.leader)
-        ):
-            time.sleep(BACKOFF_S_MIN)  # avoids a busy loop if two masters name each other
-            self._queue = [error.leader, *(other for other in self._queue if other != error.leader)]
+        pause_s = self._search.failed(address, self._named_leader(address, error))
+        time.sleep(max(0.0, min(pause_s, self._left_s())))
+
+    def _named_leader(self, address: str, error: TiflowError) -> str:
+        """Return the leader that the master at `address` has named, if this client may call it; else ""."""
+        if not isinstance(error, NotLeader) or not error.leader:
+            return ""
+        if error.leader == address or not self._master.trusts(error.leader):
+            return ""
+        return error.leader
 
     def _check_certificate(self, address: str, details: str) -> None:
         tls = self._master.tls
@@ -368,10 +352,6 @@ class _Search:
 
     def _left_s(self) -> float:
         return self._began + self._timeout_s - time.monotonic()
-
-    def _round(self) -> list[str]:
-        preferred = self._master.preferred
-        return [preferred, *(address for address in self._master.addresses if address != preferred)]
 
     def _verdict(self, error: TiflowError) -> TiflowError:
         context = self._master.context

@@ -1,4 +1,4 @@
-"""Reusable channels to other processes of the cluster, for an event loop."""
+"""Calls from a master or an executor to other processes of the cluster, in an event loop."""
 
 import asyncio
 import time
@@ -10,28 +10,33 @@ import grpc.aio
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.executor_calls import call_executor, holder_call, read_error
-from tiflow.rpc.to_masters import OPTIONS
+from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
+from tiflow.rpc.leader_search import Backoff, LeaderSearch
+from tiflow.rpc.options import Option, channel_options
+from tiflow.rpc.status import from_rpc_error
 from tiflow.security.tls import Credentials, open_aio_channel
 from tiflow.spec.blobs import Route
 
 Reply = TypeVar("Reply")
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
 
+LEADER_CALL_S = 10.0
 RETIRED_S = 600.0
 CHANNELS_MAX = 1_000  #: number of channels; above it, the least recently used one is closed
 
 
 class Channels:
-    """Channels that are opened at the first call, and reopened when the certificates change."""
+    """Channels that are opened at the first call, and reopened when the certificates change.
 
-    def __init__(self, credentials: Credentials, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
-        self._options = options
+    `changes` are the gRPC options that differ from the defaults."""
+
+    def __init__(self, credentials: Credentials, changes: Sequence[Option] = ()) -> None:
+        self._options = channel_options(changes)
         self._credentials = credentials
         self._stamp = credentials.stamp() if credentials is not None else ()
         self._channels: dict[tuple[str, bool], grpc.aio.Channel] = {}  #: the least recently used first
-        self._old: dict[
-            grpc.aio.Channel, float
-        ] = {}  #: replaced channels, which may still have calls, and since when
+        #: replaced channels, which may still have calls, and the time when they were replaced
+        self._old: dict[grpc.aio.Channel, float] = {}
 
     async def ask(
         self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
@@ -126,3 +131,37 @@ class Channels:
         now_s = time.monotonic()
         self._old = {one: since_s for one, since_s in self._old.items() if now_s - since_s < RETIRED_S}
         self._old |= dict.fromkeys(channels, now_s)
+
+
+class Masters:
+    """Calls from an executor to the leader. The caller must close `channels`.
+
+    A call is not retried here. Each caller retries and pauses in its own way, and its next call goes to the master
+    that the search has chosen.
+    """
+
+    def __init__(self, channels: Channels, addresses: Sequence[str]) -> None:
+        self._channels = channels
+        self.follow(addresses[0], addresses)
+
+    def follow(self, leader: str, addresses: Sequence[str]) -> None:
+        """Direct calls to `leader`, which the session has found. `addresses` are those of all masters."""
+        self.addresses = list(addresses)
+        self._search = LeaderSearch([leader, *addresses], Backoff(0.0, 0.0))
+
+    async def call(self, request: api.Request[Reply], *, timeout_s: float = LEADER_CALL_S) -> Reply:
+        """Call the leader. Raises the error that the master returns. If the master does not reply, raises
+        Unavailable, or OutcomeUnknown for a write."""
+        search = self._search  # a late failure must not undo a `follow`
+        address = search.address
+        try:
+            return await self._channels.ask(address, request, timeout_s=timeout_s)
+        except grpc.RpcError as failure:
+            error = from_rpc_error(failure, write=not request.reads)
+        if isinstance(error, NotLeader):
+            search.failed(address, error.leader or "")
+            raise Unavailable(str(error))
+        if isinstance(error, Unavailable | OutcomeUnknown):
+            search.failed(address)
+            raise type(error)(f"master {address}: {error}")
+        raise error

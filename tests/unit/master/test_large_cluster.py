@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from tests.unit.master.test_full_queue import Stage
-from tiflow.exec.net.pace import Pace
+from tiflow.rpc.leader_search import LeaderSearch
+from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.master.leader.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import ExpireExecutor, SubmitJob
@@ -92,7 +93,8 @@ async def test_few_sessions_write_in_one_iteration(stage: Stage):
 
 def test_reconnections_are_spread_unless_the_lease_is_about_to_end():
     def longest_s(pace: Pace, left_s: float) -> float:
-        return max(pace.backoff_s(Random(seed), 5, left_s, knows_leader=False) for seed in range(100))
+        search = LeaderSearch(["m:1"], BACKOFF, Random(0))
+        return max(search.failed("m:1", spread_s=pace.spread_s(left_s)) for _ in range(100))
 
     assert longest_s(Pace(), 5) <= 0.25
     assert longest_s(Pace(stretch_s=5.4), 20) > 2

@@ -1,13 +1,12 @@
 """The timing of a session. In a large cluster, the leader stretches it: see `tiflow.master.leader.leases`."""
 
-from random import Random
-
 from msgspec import Struct
 
+from tiflow.rpc.leader_search import Backoff
 from tiflow.config.timings import TTL_PER_STRETCH
 from tiflow.rpc import tiflow_pb2 as pb
 
-BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.25
+BACKOFF = Backoff(first_s=0.1, max_s=0.2)  #: long enough for many executors, since each attempt opens a connection
 CONNECT_S_MAX = 1.0
 WELCOME_S_MAX = 3.0  #: a new leader replies only after the first entry of its term is applied
 GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `Pace.take_timeout`
@@ -53,10 +52,9 @@ class Pace(Struct):
         """The time without a message after which the executor looks for another leader."""
         return max(2.5 * self.keepalive_s, self.ttl_s / 4) + 1.5 * self.stretch_s
 
-    def backoff_s(self, rng: Random, failures: int, lease_left_s: float, *, knows_leader: bool) -> float:
-        """Return the pause before the next connection. The executors of a large cluster spread their attempts, which
-        would otherwise overload the masters during an election, but leave time for several before the lease ends."""
-        spread_s = 0.0 if knows_leader else self.stretch_s / 2
+    def spread_s(self, lease_left_s: float) -> float:
+        """Return the time over which the executors of a large cluster spread their attempts to find the leader. It
+        leaves room for several attempts before the lease ends."""
         if lease_left_s > 0:
-            spread_s = min(spread_s, lease_left_s / 4)
-        return rng.uniform(BACKOFF_S_MIN, min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(failures, 5)) + spread_s)
+            return min(self.stretch_s / 2, lease_left_s / 4)
+        return self.stretch_s / 2

@@ -19,13 +19,15 @@ import grpc.aio
 import structlog
 from msgspec import Struct
 
+from tiflow.rpc.leader_search import LeaderSearch
+from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.exec.agent.core import LARGE_BACKLOG, Agent
 from tiflow.exec.net.gate import Gate
-from tiflow.exec.net.pace import Pace
+from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.exec.reports import convert, journal, reporter
 from tiflow.exec.reports.journal import Journal
 from tiflow.exec.run.runner import Runner, now
@@ -38,6 +40,7 @@ from tiflow.spec.rules import check_id
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
 PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
 UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a failed connection
+STABLE_S = 1.0  #: a stream that ends sooner counts as a failed connection, so that reconnecting is no busy loop
 GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
 KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
@@ -47,7 +50,6 @@ BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch cost
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
-MESSAGE_BYTES_MAX = 16 << 20
 
 _Stream: TypeAlias = Any  #: grpc.aio.StreamStreamCall[pb.ExecutorMessage, pb.LeaderMessage]; gRPC has no types
 
@@ -136,7 +138,7 @@ class Session:
         self._masters = list(join)
         self._announced: set[str] = set()  #: masters according to the last welcome
         self._hold = pb.Hold()  #: of the last grant
-        self._hint = ""  #: address of the leader according to another master; "": unknown
+        self._search = LeaderSearch(join, BACKOFF, rng)
         self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
         self._clock_offset_ms = 0
         self._boot_id = new_uid(self._rng)
@@ -160,37 +162,28 @@ class Session:
 
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
-        turn = 0
-        failures = 0
         while not self._closing:
             if self._agent.lapsed:
                 await self._start_incarnation()
-            masters = list(dict.fromkeys([*self._masters, *self._hold.masters]))
-            address = self._hint or masters[turn % len(masters)]
-            turn += 0 if self._hint else 1
-            self._hint = ""
+            address = self._search.address
+            leader = ""
             try:
                 await self._connect(address)
-                failures = 0
-            except _Redirect as leader:
+            except _Redirect as redirect:
                 self._unreachable.pop(address, None)
-                self._hint = str(leader)
-                failures += 1
-                if self._hint and failures == 1:
-                    continue  # without a delay
+                leader = str(redirect)
             except _Disconnect as disconnect:
-                failures += 1
-                self._log_failure(address, str(disconnect), failures)
+                self._log_failure(address, str(disconnect))
                 if isinstance(disconnect, _Unreachable):
                     self._unreachable[address] = now()
-                    turn += masters[turn % len(masters)] == address  # try another one first
             if not self._closing:
-                left_s = self._lease_left_s()
-                await asyncio.sleep(self._pace.backoff_s(self._rng, failures, left_s, knows_leader=bool(self._hint)))
+                self._search.masters = list(dict.fromkeys([*self._masters, *self._hold.masters]))
+                spread_s = self._pace.spread_s(self._lease_left_s())
+                await asyncio.sleep(self._search.failed(address, leader, spread_s=spread_s))
 
-    def _log_failure(self, address: str, reason: str, failures: int) -> None:
+    def _log_failure(self, address: str, reason: str) -> None:
         """Log a failed connection; after FAILURES_USUAL, which an election can cause, as a warning."""
-        is_new = failures >= FAILURES_USUAL and self._logged.get(address) != reason
+        is_new = self._search.failures >= FAILURES_USUAL and self._logged.get(address) != reason
         if is_new:
             self._logged[address] = reason
         (log.warning if is_new else log.debug)("executor_session_failed", address=address, reason=reason)
@@ -306,6 +299,7 @@ class Session:
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
         self.is_open = True
+        opened_at = now()
         receiving = asyncio.create_task(self._receive(stream))
         tasks = [receiving, asyncio.create_task(self._send(stream)), asyncio.create_task(self._watch_leader())]
         if welcome.relayed_from:
@@ -319,6 +313,8 @@ class Session:
             await asyncio.wait([receiving], timeout=GOODBYE_S_MAX)
         finally:
             self.is_open = False
+            if now() - opened_at >= STABLE_S:
+                self._search.reset()
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -484,7 +480,6 @@ class Session:
         """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
         while now() - self._received_at <= self._pace.silence_s_max:  # noqa: ASYNC110  there is no event to wait for
             await asyncio.sleep(self._pace.keepalive_s)
-        self._hint = ""
         raise _Unreachable("the leader does not respond")
 
     async def _leave_relay(self, leader: str) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 import grpc
 from msgspec import Struct, json
 
+from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.base import stderr
 from tiflow.errors import InvalidArgument, escape
 from tiflow.exec.agent import outbox
@@ -26,7 +27,7 @@ from tiflow.security.tls import Credentials, open_channel
 
 REPORT_S_MAX = 4.0  #: covers an election; the next agent waits longer for the lock of the data directory
 ANSWER_S_MAX = 1.0  #: timeout of one master, so that the others are tried, too
-BACKOFF_S = 0.05
+BACKOFF = Backoff(first_s=0.05, max_s=0.05)
 LIFETIME_S_MAX = 30  #: releases the data directory even if gRPC or a traceback is blocked on stderr
 
 
@@ -53,21 +54,15 @@ def deliver(report: Report, until_s: float, found: Sequence[outbox.Report] = ())
     if author is None or author.incarnation != hello.incarnation:
         batches = []
     batches += journal.batches(found, len(batches) + 1)
-    turn, leader = 0, ""
+    messages = final_report(hello, batches)
+    search = LeaderSearch(report.masters, BACKOFF)
     while time.monotonic() < until_s:
-        address = leader or report.masters[turn % len(report.masters)]
-        turn += not leader
-        messages = final_report(hello, batches)
-        answer = _send(address, report.credentials, messages, min(ANSWER_S_MAX, until_s - time.monotonic()))
-        kind = answer.WhichOneof("body") if answer is not None else None
-        if answer is not None and kind == "expired":
+        answer = _send(search.address, report.credentials, messages, min(ANSWER_S_MAX, until_s - time.monotonic()))
+        if answer.HasField("expired"):
             return "expired"
-        if answer is not None and kind == "refused" and answer.refused.code != "RESOURCE_EXHAUSTED":
+        if answer.HasField("refused") and answer.refused.code != "RESOURCE_EXHAUSTED":
             return f"refused: {answer.refused.reason}"
-        was_redirected = bool(leader)
-        leader = answer.redirect.leader if answer is not None and kind == "redirect" else ""
-        if was_redirected or not leader:
-            time.sleep(BACKOFF_S)
+        time.sleep(search.failed(search.address, answer.redirect.leader))
     return "no leader reached"
 
 
@@ -79,16 +74,16 @@ def final_report(hello: pb.Hello, batches: Sequence[pb.Events]) -> list[pb.Execu
 
 def _send(
     address: str, credentials: Credentials, messages: Sequence[pb.ExecutorMessage], timeout_s: float
-) -> pb.LeaderMessage | None:
-    """Send messages to a master. Return its reply, apart from acknowledgments; None: the master is unavailable."""
+) -> pb.LeaderMessage:
+    """Send messages to a master. Return its reply after the acknowledgments, or an empty message if none comes."""
     try:
         with open_channel(address, credentials, ()) as to_master:
             call: Iterator[pb.LeaderMessage] = SessionsStub(to_master).Session(
                 iter(messages), timeout=max(timeout_s, 0.01)
             )
-            return next((answer for answer in call if answer.WhichOneof("body") != "events_ack"), None)
+            return next((answer for answer in call if answer.WhichOneof("body") != "events_ack"), pb.LeaderMessage())
     except (grpc.RpcError, InvalidArgument):  # InvalidArgument: the certificate is being replaced
-        return None
+        return pb.LeaderMessage()
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
 from tiflow.rpc.status import from_rpc_error
-from tiflow.rpc.to_masters import OPTIONS
+from tiflow.rpc.options import channel_options
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import Executor
@@ -34,7 +34,7 @@ CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
 REUSE_S = 30.0  #: of the answers in a large cluster, because each costs 2 ms of CPU with TLS
 REPLY_BYTES_MAX = 1 << 20
 FACTS_BYTES_MAX = 4 << 10  #: without settings, so that one executor cannot make a page too large
-_OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_receive_message_length": REPLY_BYTES_MAX}).items())
+_OPTIONS = channel_options([("grpc.max_receive_message_length", REPLY_BYTES_MAX)])
 
 
 class HostService:

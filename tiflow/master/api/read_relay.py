@@ -19,7 +19,7 @@ from tiflow.security.tls import Credentials
 STREAMS_MAX = 256  #: for each method, so that readers who wait for output cannot block results
 OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
 #: a fixed window: gRPC would let the buffer of a stream grow with the speed of the network
-_OPTIONS = (*to_masters.OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
+_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
 
 
 class ReadRelay:

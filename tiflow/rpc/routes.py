@@ -1,0 +1,108 @@
+"""The routes from a client to an executor or a blob holder: a direct call if possible, and else a relay.
+
+Clients often cannot reach executors, for example from outside Kubernetes, and an executor's address may even lead to
+another process. So a client first probes the address. Unless the expected executor answers, a master relays the call.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from tiflow.base.startup import Deferred
+from tiflow.rpc.executor_calls import TICKET
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.blobs import Route
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need it
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
+
+PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
+PROBE_S_MAX = 5.0
+PROBE_AGAIN_S = 10.0
+#: gRPC keeps connecting to executors that can never be reached
+_DIRECT_OPTIONS = (("grpc.max_reconnect_backoff_ms", 10_000),)
+#: a separate connection, so that a download does not delay the renewal of a pool's lease
+_RELAY_OPTIONS = (("grpc.use_local_subchannel_pool", 1),)
+
+
+def through_masters(addresses: Iterable[str]) -> list[Route]:
+    """Return one route for each of these masters. A master relays the calls that are meant for another process."""
+    return [Route(address, address) for address in dict.fromkeys(addresses)]
+
+
+class _Probe:
+    """Asks in the background which executor is at an address."""
+
+    def __init__(self, channel: Any, ticket: bytes) -> None:
+        self.began_s = time.monotonic()
+        self._uid: str | None = None
+        identify = channel.unary_unary("/tiflow.v1.Executor/Identify")
+        self._reply = identify.future(b"", timeout=PROBE_S_MAX, metadata=((TICKET, ticket),))
+
+    def finds(self, uid: str, within_s: float) -> bool:
+        """Whether this executor has answered. Waits at most until `within_s` after the start of the probe."""
+        if self._uid is None:
+            left_s = max(0.0, self.began_s + within_s - time.monotonic())
+            with suppress(grpc.RpcError, grpc.FutureTimeoutError, grpc.FutureCancelledError):
+                self._uid = pb.IdentifyReply.FromString(self._reply.result(left_s)).uid
+        return self._uid == uid
+
+
+class Router:
+    """Chooses routes, and remembers which routes work. Thread-safe."""
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+        self._lock = threading.Lock()
+        self._probes: dict[str, _Probe] = {}  #: by address
+        self._was_direct = True  #: whether the last executor was found; if not, the next probe is not awaited
+        self.last_relay = ""  #: address of the master that has relayed last
+
+    def routes(self, target: Route, ticket: Callable[[], bytes]) -> Iterator[Route]:
+        """Yield the routes to `target`, best first. `ticket` returns a valid ticket, which a new probe needs."""
+        relays = [self.last_relay or self._masters.preferred, *self._masters.addresses]
+        if target.is_master:
+            if target.address in self._masters.addresses:
+                relays.insert(0, target.address)
+            yield from through_masters(relays)
+            return
+        probe = self._probe(target, ticket)
+        is_direct = probe.finds(target.holder, PROBE_WAIT_S if self._was_direct else 0.0)
+        self._was_direct = is_direct
+        if is_direct:
+            yield target
+        yield from through_masters(relays)
+        if not is_direct and probe.finds(target.holder, PROBE_S_MAX):  # the executor was only slow
+            yield target
+
+    def channel(self, route: Route) -> Any:
+        if route.is_master:
+            return self._masters.channel(route.address, _RELAY_OPTIONS)
+        return self._masters.channel(route.address, _DIRECT_OPTIONS, to_master=False)
+
+    def succeeded(self, route: Route) -> None:
+        if route.is_master:
+            self.last_relay = route.address
+
+    def failed(self, route: Route) -> None:
+        """Note that a route did not work. An executor is then probed again before the next direct call."""
+        self._probes.pop(route.address, None)
+
+    def _probe(self, target: Route, ticket: Callable[[], bytes]) -> _Probe:
+        with self._lock:
+            probe = self._probes.get(target.address)
+            if probe is not None:
+                is_recent = time.monotonic() <= probe.began_s + PROBE_AGAIN_S
+                if is_recent or probe.finds(target.holder, 0):
+                    return probe
+            probe = _Probe(self.channel(target), ticket())
+            self._probes[target.address] = probe
+            return probe
