@@ -78,7 +78,7 @@ def main() -> None:
     with Cluster(masters=3, executors=options.executors) as cluster:
         client = cluster.client()
         if options.through_masters:
-            client._blobs._routes._is_direct = lambda route, project: False
+            stores.use_only_relays(client)
         client.run(abs, 0)
         one_array(cluster, client, options.gib)
         many_arguments(cluster, client)

@@ -23,7 +23,7 @@ QUICK_EXIT = True  # to free all modules takes as long as the start; masters wit
 AGENT = f"""{_POLLING}
 import sys, tiflow.daemon.log, tiflow.exec.main
 assert "grpc" not in sys.modules
-import importlib.metadata, tiflow.rpc.masters, tiflow.exec.run.members, tiflow.exec.run.runner
+import importlib.metadata, tiflow.rpc.to_peers, tiflow.exec.run.members, tiflow.exec.run.runner
 import tiflow.exec.net.server
 import tiflow.exec.net.session, tiflow.exec.worker.main, tiflow.framework.types, tiflow.rpc.to_peers
 import tiflow.spec.python.versions

@@ -2,8 +2,10 @@
 
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 from tests.support.cluster import Cluster
+from tiflow import Client
 
 
 def files(cluster: Cluster, name: str, least_bytes: int = 0) -> list[Path]:
@@ -26,3 +28,9 @@ def log_bytes(cluster: Cluster) -> int:
     """Return the size of the Raft log of a master, without the space that is preallocated."""
     segments = (path for path in (cluster.data_dir("m1") / "raft").rglob("*") if path.is_file())
     return sum(len(path.read_bytes().rstrip(b"\0")) for path in segments if "journal" in str(path))
+
+
+def use_only_relays(client: Client) -> None:
+    """Let a client behave as if it could reach only the masters."""
+    silent_probe = SimpleNamespace(finds=lambda uid, within_s: False)
+    client._executors._router._probe = lambda target, ticket: silent_probe  # type: ignore[assignment,method-assign,return-value]

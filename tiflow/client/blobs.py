@@ -24,7 +24,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
-from tiflow.rpc.holder_routes import HolderRoutes
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import PART_BYTES, Kept, Part, ResultFile, Route
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
@@ -43,17 +43,16 @@ _WHY_GONE = "its machines are down, or this process has not reached the masters 
 class Blobs:
     """The blobs of one client. Thread-safe."""
 
-    def __init__(self, masters: MasterChannel) -> None:
+    def __init__(self, masters: MasterChannel, executors: ExecutorChannels) -> None:
         self.leases = Leases(masters)
         self.addresses = frozenset(masters.addresses)
         self._masters = masters
         self._default_project = ""
-        self._routes = HolderRoutes(masters)
+        self._executors = executors
         self._is_available, self._asked_s = False, -ASK_AGAIN_S
 
     def close(self) -> None:
         self.leases.close()
-        self._routes.close()
 
     def is_available(self) -> bool:
         """Whether the cluster has stores: older ones take all data through their log. Raises TiflowError."""
@@ -170,7 +169,7 @@ class Blobs:
                 parts.append(Part(blob, offset, data))
                 left, offset, done_bytes = left - len(data), 0, done_bytes + len(data)
             try:
-                offset = self._routes.call(route, api.WriteBlobs(route.holder, project, tuple(parts)))
+                offset = self._executors.ask_holder(route, api.WriteBlobs(route.holder, project, tuple(parts)))
             except InvalidArgument as error:
                 raise InvalidArgument(f"it has changed meanwhile ({error})") from None
             if offset < blob.size_bytes:
@@ -201,7 +200,7 @@ class Blobs:
 
     def _read(self, route: Route, project: str, blob: Blob, data: bytearray) -> None:
         while len(data) < blob.size_bytes:
-            parts = self._routes.call(route, api.ReadBlobs(route.holder, project, (blob,), len(data)))
+            parts = self._executors.ask_holder(route, api.ReadBlobs(route.holder, project, (blob,), len(data)))
             if not (parts and parts[0].data):
                 raise Unavailable(f"{route.address} has sent no data")
             data += parts[0].data

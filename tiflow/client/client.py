@@ -40,7 +40,7 @@ from tiflow.client.target import choose, is_in_task
 from tiflow.client.tokens import Tokens
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
-from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
@@ -173,7 +173,6 @@ class Client(JobMethods):
         if "_own_blobs" in vars(self):
             self._blobs.close()
         self._masters.close()
-        self._executors.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the client for functions of a script that refer to it. Each worker process connects only once."""

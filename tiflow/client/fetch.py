@@ -20,7 +20,7 @@ from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
-from tiflow.rpc.executors import DamagedResult, ExecutorChannels
+from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo

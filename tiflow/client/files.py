@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.views import Ended, ExecutorInfo, JobInfo
 
 

@@ -26,7 +26,7 @@ from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
 from tiflow.rpc import api
-from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.failures import describe
@@ -273,7 +273,9 @@ class JobMethods(ClusterMethods):
     def _blobs(self) -> "Blobs":
         from tiflow.client.blobs import Blobs  # most commands do not need it
 
-        blobs: Blobs = vars(self).get("_own_blobs") or vars(self).setdefault("_own_blobs", Blobs(self._masters))
+        if "_own_blobs" not in vars(self):
+            vars(self).setdefault("_own_blobs", Blobs(self._masters, self._executors))  # the first thread wins
+        blobs: Blobs = vars(self)["_own_blobs"]
         return blobs
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":

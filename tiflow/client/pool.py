@@ -26,7 +26,7 @@ from tiflow.client.shipping import ship
 from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
 from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TaskFailed
-from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec

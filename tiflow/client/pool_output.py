@@ -16,7 +16,7 @@ from typing import Any
 from tiflow.client.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
 from tiflow.spec.packages import BUILDING
 from tiflow.spec.python import calls, initializer

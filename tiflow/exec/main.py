@@ -196,7 +196,7 @@ async def _serve(
     from tiflow.exec.run.members import Members
     from tiflow.exec.run.runner import Runner, now
     from tiflow.framework import types
-    from tiflow.rpc.masters import Masters
+    from tiflow.rpc.to_peers import Masters
     from tiflow.rpc.server import Connections
     from tiflow.rpc.to_peers import Channels
     from tiflow.security import expiry
@@ -410,7 +410,7 @@ async def _served(
     from tiflow.rpc.host import host_info
     from tiflow.rpc.server import GuardedServer
     from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
-    from tiflow.rpc.to_masters import SERVER_OPTIONS
+    from tiflow.rpc.options import SERVER_OPTIONS
     from tiflow.security.tls import add_port
 
     server = grpc.aio.server(options=SERVER_OPTIONS)

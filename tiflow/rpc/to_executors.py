@@ -1,37 +1,41 @@
-"""A client reads from an executor directly if its address is proven to lead to it, and else through a master."""
+"""Calls from a client to the executors: for large results, output files, the output of tasks, and blobs."""
 
 from __future__ import annotations
 
+import hashlib
+import io
 import threading
-import time
-from collections.abc import Callable, Generator
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import grpc
 
 from tiflow.base.startup import Deferred
-from tiflow.errors import FailedPrecondition, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import FailedPrecondition, NoSpace, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.executor_calls import TICKET, call_executor, decode_reply, read_error
-from tiflow.rpc.to_masters import OPTIONS, MasterChannel
+from tiflow.rpc.executor_calls import call_executor, decode_reply, holder_call, read_error
+from tiflow.rpc.routes import Router
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.blobs import Route
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
-    from tiflow.rpc import tiflow_pb2_grpc as rpc
-else:  # most commands do not need them
+else:  # most commands do not need it
     pb = Deferred("tiflow.rpc.tiflow_pb2")
-    rpc = Deferred("tiflow.rpc.tiflow_pb2_grpc")
 
-PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
-PROBE_S_MAX = 5.0
-PROBE_AGAIN_S = 10.0
+Reply = TypeVar("Reply")
+
+FETCH_S_MIN = 10.0
+FETCH_BYTES_PER_S_MIN = 1 << 20  #: minimum speed, below which a call fails
+LIST_S_MAX = 60.0
+PART_S_MAX = 90.0  #: time limit for one part of a blob
 TICKET_S = 1.0  #: time limit for getting a ticket; without one, a master relays
 TICKETS_MAX = 10_000
-#: gRPC keeps connecting to executors that can never be reached
-DIRECT_OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_reconnect_backoff_ms": 10_000}).items())
-#: a separate connection, so that a download does not delay the renewal of a pool's lease
-RELAY_OPTIONS = (*OPTIONS, ("grpc.use_local_subchannel_pool", 1))
+
+
+class DamagedResult(Unavailable):
+    """The received result does not have the size or the digest that its task has reported."""
 
 
 class Interrupted(Unavailable):
@@ -43,41 +47,115 @@ class Canceled(Unavailable):
 
 
 class _TicketEnded(Unavailable):
-    pass
+    """An executor has refused a direct call. The call may succeed with a new ticket."""
 
 
-class _Probe:
-    """Asks in the background which executor is at an address."""
+class _Read(NamedTuple):
+    """A streaming call to an executor, which may take any route."""
 
-    def __init__(self, channel: Any, ticket: bytes) -> None:
-        self.began_s = time.monotonic()
-        self._uid: str | None = None
-        self._reply = rpc.ExecutorStub(channel).Identify.future(
-            pb.IdentifyRequest(), timeout=PROBE_S_MAX, metadata=((TICKET, ticket),)
-        )
-
-    def finds(self, uid: str, within_s: float) -> bool:
-        if self._uid is None:
-            with suppress(grpc.RpcError, grpc.FutureTimeoutError, grpc.FutureCancelledError):
-                self._uid = self._reply.result(max(0.0, self.began_s + within_s - time.monotonic())).uid
-        return self._uid == uid
+    executor: Route
+    job_uid: int
+    method: str
+    data: bytes  #: the encoded request
+    timeout_s: float | None
+    on_call: Callable[[Any], None]
 
 
-class ExecutorRoutes:
-    """Channels to executors and to masters, which are opened at the first call. Thread-safe."""
+class ExecutorChannels:
+    """Calls to executors, through a master if necessary. Closing `masters` ends them. Thread-safe."""
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
-        self._lock = threading.Lock()
-        self._listing = threading.RLock()
-        self._channels: dict[tuple[str, bool], Any] = {}  #: by (address, whether it is used for relaying)
-        self._probes: dict[str, _Probe] = {}  #: by address
-        self._uids: dict[str, str] = {}  #: by address, according to the masters
+        self._router = Router(masters)
+        self._asking = threading.Lock()  #: the threads of a pool would all ask the masters for the same thing
+        self._uids: dict[str, str] = {}  #: of executors by address, according to the masters
         self._tickets: dict[tuple[str, int], bytes] = {}  #: by the uids of executor and job
-        self._was_direct = True  #: whether the last executor was found; if not, the next probe is not awaited
-        self._relay = ""  #: address of the master that has relayed last
 
-    def read(
+    def fetch(
+        self, address: str, uid: str, request: pb.FetchRequest | pb.StoredRequest, size_bytes: int, sha256: str
+    ) -> bytes:
+        """Fetch a result, and check its size and digest.
+
+        Raises:
+            NotFound: The executor or its store does not have the result.
+            FailedPrecondition: The executor does not serve this store.
+            Unavailable: The executor cannot be reached, or the received data is damaged (DamagedResult).
+        """
+        timeout_s = FETCH_S_MIN + size_bytes / FETCH_BYTES_PER_S_MIN
+        method = "FetchStored" if isinstance(request, pb.StoredRequest) else "FetchResult"
+        received = io.BytesIO()
+        with closing(self._read(address, uid, method, request, timeout_s)) as chunks:
+            for chunk in chunks:
+                received.write(chunk.data)
+                if received.tell() > size_bytes:  # the task may have replaced its file by an endless one
+                    break
+        data = received.getvalue()
+        if len(data) != size_bytes or hashlib.sha256(data).hexdigest() != sha256:
+            raise DamagedResult(f"the result from {address} is damaged: received {len(data)} of {size_bytes} bytes")
+        return data
+
+    def files(self, address: str, uid: str, job_uid: int) -> list[pb.KeptFile]:
+        """List the output files of a job on an executor. Raises Unavailable."""
+        parts = self._read(address, uid, "ListFiles", pb.ListFilesRequest(job_uid=job_uid), LIST_S_MAX)
+        return [file for part in parts for file in part.files]
+
+    def read(self, address: str, request: pb.FetchRequest) -> Iterator[bytes]:
+        """Yield the parts of an output file. Raises NotFound or Unavailable."""
+        yielded = 0
+        while True:
+            before, position = yielded, 0
+            try:
+                for chunk in self._read(address, "", "FetchResult", request):
+                    data = chunk.data
+                    position += len(data)
+                    if position > yielded:
+                        yield data[yielded - position :]
+                        yielded = position
+                return
+            except Interrupted:
+                if yielded == before:
+                    raise
+
+    def logs(self, address: str, uid: str, request: pb.LogsRequest) -> Iterator[pb.LogChunk]:
+        """Yield the output of a task; with `follow`, until its attempt ends. Moves `request` forward, so that it
+        can be repeated. Raises NotFound if there is no output, or Unavailable."""
+        while True:
+            resumable = False
+            try:
+                for chunk in self._read(address, uid, "Logs", request):
+                    resumable = True
+                    request.attempt, request.offsets[chunk.stream] = chunk.attempt, chunk.end
+                    yield chunk
+                return
+            except Interrupted:
+                if not resumable:
+                    raise
+
+    def output(
+        self, address: str, request: pb.OutputRequest, timeout_s: float | None, on_call: Callable[[Any], None]
+    ) -> Iterator[pb.OutputPiece]:
+        """Yield the output of a pool's calls. See `_read`."""
+        return self._read(address, "", "Output", request, timeout_s, on_call)
+
+    def ask_holder(self, holder: Route, request: api.HolderRequest[Reply]) -> Reply:
+        """Return the reply of a holder of blobs. Raises the holder's error, or Unavailable."""
+        for route in self._router.routes(holder, lambda: holder.ticket):
+            path, metadata = holder_call(route, type(request))
+            proof = self._masters.metadata(route.address) if route.is_master else metadata
+            call = self._router.channel(route).unary_unary(path)
+            try:
+                reply = call(api.encode(request), timeout=PART_S_MAX, metadata=proof)
+            except grpc.RpcError as failure:
+                error = _route_error(route, failure)
+            else:
+                self._router.succeeded(route)
+                return api.decode_reply(type(request), reply)
+            if isinstance(error, NoSpace) or not isinstance(error, Unavailable):
+                break  # the holder itself has answered
+            self._router.failed(route)
+        raise error
+
+    def _read(
         self,
         address: str,
         uid: str,
@@ -86,113 +164,97 @@ class ExecutorRoutes:
         timeout_s: float | None = None,
         on_call: Callable[[Any], None] = lambda call: None,
     ) -> Generator[Any, None, None]:
-        """Yield the replies of an executor. Without `uid`, it is the one that has registered this address.
-        `on_call` gets each gRPC call, so that another thread can cancel it.
+        """Yield the replies of an executor. Without `uid`, the executor is the one that has registered `address`.
+        `on_call` receives each gRPC call, so that another thread can cancel the call.
 
         Raises:
             NotFound: This very executor says so.
             Unavailable: No route works.
         """
-        uid, data = uid or self._uid_at(address), request.SerializeToString()
-        channels, job_uid = self._channels, getattr(request, "task", request).job_uid
-
-        def through(master: str) -> Generator[Any, None, None]:
-            if master:
-                relay = self._channel(master, relays=True).unary_stream(api.path(api.ReadExecutor))
-                call = relay(
-                    api.encode(api.ReadExecutor(uid, method, data)),
-                    timeout=timeout_s,
-                    metadata=self._masters.metadata(master),
-                )
-            else:
-                call = call_executor(self._channel(address), uid, method, data, timeout_s, self._ticket(uid, job_uid))
-            on_call(call)
-            received = False
-            try:
-                for reply in call:
-                    received, self._relay = True, master or self._relay
-                    yield decode_reply(method, api.decode_reply(api.ReadExecutor, reply) if master else reply)
-            except grpc.RpcError as failure:
-                error = read_error(failure)
-                if call.cancelled() or channels is not self._channels:  # or `close` was called
-                    raise Canceled("the call was canceled") from None
-                if isinstance(error, Unavailable) and not master:
-                    self._probes.pop(address, None)
-                if isinstance(error, Unauthenticated) and not master:
-                    self._tickets.pop((uid, job_uid), None)
-                    error = _TicketEnded(str(error))
-                raise Interrupted(f"reading from executor {address}: {error}") if received else error from None
-            finally:
-                call.cancel()
-
+        executor = Route(uid or self._uid_at(address), address)
+        job_uid = getattr(request, "task", request).job_uid
+        read = _Read(executor, job_uid, method, request.SerializeToString(), timeout_s, on_call)
         errors: list[TiflowError] = []
-        for master in self._routes(address, uid, job_uid, errors):
+        for route in self._router.routes(executor, lambda: self._ticket(read, renew=True)):
             try:
-                yield from through(master)
-                self._uids[address] = uid
+                try:
+                    yield from self._read_by(route, read)
+                except _TicketEnded:
+                    yield from self._read_by(route, read)
+                self._uids[address] = executor.holder
                 return
             except (Interrupted, Canceled):
                 raise
             except (Unavailable, FailedPrecondition) as error:
                 errors.append(error)
         self._uids.pop(address, None)  # another executor may have this address now
-        if method == "FetchStored" and (refusals := [one for one in errors if isinstance(one, FailedPrecondition)]):
+        refusals = [error for error in errors if isinstance(error, FailedPrecondition)]
+        if method == "FetchStored" and refusals:
             raise refusals[0]
         reasons = "; ".join(dict.fromkeys(map(str, errors)))
         raise Unavailable(f"executor {address} answers neither directly nor through a master: {reasons}")
 
-    def close(self) -> None:
-        with self._lock:
-            channels, self._channels, self._probes = list(self._channels.values()), {}, {}
-        for channel in channels:
-            channel.close()
+    def _read_by(self, route: Route, read: _Read) -> Generator[Any, None, None]:
+        times_closed = self._masters.times_closed
+        call = self._start(route, read)
+        read.on_call(call)
+        received = False
+        try:
+            for reply in call:
+                received = True
+                self._router.succeeded(route)
+                data = api.decode_reply(api.ReadExecutor, reply) if route.is_master else reply
+                yield decode_reply(read.method, data)
+        except grpc.RpcError as failure:
+            if call.cancelled() or times_closed != self._masters.times_closed:
+                raise Canceled("the call was canceled") from None
+            error = _route_error(route, failure)
+            if isinstance(error, _TicketEnded):
+                self._tickets.pop((read.executor.holder, read.job_uid), None)
+            elif isinstance(error, Unavailable):
+                self._router.failed(route)
+            if received:
+                raise Interrupted(f"reading from executor {read.executor.address}: {error}") from None
+            raise error from None
+        finally:
+            call.cancel()
 
-    def _routes(self, address: str, uid: str, job_uid: int, errors: list[TiflowError]) -> Generator[str, None, None]:
-        """Yield the masters to try, and "" for a direct call. The caller adds the error of each to `errors`."""
-        probe = self._probe(address, uid, job_uid)
-        self._was_direct = direct = probe.finds(uid, PROBE_WAIT_S * self._was_direct)
-        if direct:
-            yield ""
-            if isinstance(errors[-1], _TicketEnded):
-                yield ""
-        yield from dict.fromkeys((self._relay or self._masters.preferred, *self._masters.addresses))
-        too_old = any(isinstance(error, FailedPrecondition) for error in errors)  # those masters cannot relay
-        if not direct and (too_old or probe.finds(uid, PROBE_S_MAX)):
-            yield ""
+    def _start(self, route: Route, read: _Read) -> Any:
+        channel, uid = self._router.channel(route), read.executor.holder
+        if not route.is_master:
+            return call_executor(channel, uid, read.method, read.data, read.timeout_s, self._ticket(read))
+        relay = channel.unary_stream(api.path(api.ReadExecutor))
+        request = api.encode(api.ReadExecutor(uid, read.method, read.data))
+        return relay(request, timeout=read.timeout_s, metadata=self._masters.metadata(route.address))
 
-    def _probe(self, address: str, uid: str, job_uid: int) -> _Probe:
-        with self._listing:
-            probe = self._probes.get(address)
-            if probe is None or (time.monotonic() > probe.began_s + PROBE_AGAIN_S and not probe.finds(uid, 0)):
-                self._tickets.pop((uid, job_uid), None)
-                probe = self._probes[address] = _Probe(self._channel(address), self._ticket(uid, job_uid))
-            return probe
-
-    def _ticket(self, uid: str, job_uid: int) -> bytes:
-        """Return b"" if the leader is too old or does not answer. Raises Rejected."""
-        if ticket := self._tickets.get((uid, job_uid), b""):
+    def _ticket(self, read: _Read, *, renew: bool = False) -> bytes:
+        """Return the ticket for a direct call, or b"" if the leader does not answer. Raises Rejected."""
+        uid = read.executor.holder
+        key = uid, read.job_uid
+        if renew:
+            self._tickets.pop(key, None)
+        ticket = self._tickets.get(key, b"")
+        if ticket:
             return ticket
-        with self._listing, suppress(FailedPrecondition, Unavailable):
+        with self._asking, suppress(FailedPrecondition, Unavailable):
             if len(self._tickets) >= TICKETS_MAX:
                 self._tickets = {}
-            request = api.GetTicket(job_uid, uid)
-            ticket = self._tickets.get((uid, job_uid)) or self._masters.call(request, timeout_s=TICKET_S)
-            self._tickets[uid, job_uid] = ticket
+            ticket = self._tickets.get(key) or self._masters.call(api.GetTicket(read.job_uid, uid), timeout_s=TICKET_S)
+            self._tickets[key] = ticket
         return ticket
 
     def _uid_at(self, address: str) -> str:
-        with self._listing:  # the threads of a pool all ask at once
-            if not (uid := self._uids.get(address)):
-                executors = self._masters.call(api.ListExecutors())
-                uids = {one.address: one.uid for one in sorted(executors, key=lambda one: one.incarnation)}
-                uid, self._uids = uids.get(address, ""), uids
-            return uid
+        with self._asking:
+            uid = self._uids.get(address)
+            if uid:
+                return uid
+            executors = sorted(self._masters.call(api.ListExecutors()), key=lambda executor: executor.incarnation)
+            self._uids = {executor.address: executor.uid for executor in executors}
+            return self._uids.get(address, "")
 
-    def _channel(self, address: str, *, relays: bool = False) -> Any:
-        with self._lock:
-            if (address, relays) not in self._channels:
-                options = RELAY_OPTIONS if relays else DIRECT_OPTIONS
-                self._channels[address, relays] = self._masters.open_channel(
-                    address, self._masters.tls, options, to_master=relays
-                )
-            return self._channels[address, relays]
+
+def _route_error(route: Route, failure: grpc.RpcError) -> TiflowError:
+    error = read_error(failure)
+    if isinstance(error, Unauthenticated) and not route.is_master:
+        return _TicketEnded(str(error))
+    return error

@@ -13,6 +13,7 @@ from typing import BinaryIO, TypeAlias
 import structlog
 from msgspec.structs import replace
 
+from tiflow.rpc.routes import through_masters
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
@@ -110,7 +111,7 @@ class Holder:
 
     async def fetch(self, keys: Sequence[Key], source: Route) -> None:
         """Fetch expected blobs of one project. After an error, another source can continue."""
-        routes = [source, *(Route(address, address) for address in self._relays() if address != source.address)]
+        routes = [source, *through_masters(address for address in self._relays() if address != source.address)]
         project = keys[0].project
         while blobs := tuple(key.blob for key in keys if key not in self.store.blobs):
             offset = self.store.offset(Key(project, blobs[0]))

@@ -104,7 +104,7 @@ def continue_after_the_relay_died(cluster: Cluster, client: tiflow.Client) -> No
     size = len(next(parts))
     chunks = client.logs(client.run_command(["sh", "-c", f"echo before; cat {gate}"]).id, 0, follow=True)
     assert next(chunks).data == b"before\n"
-    cluster.kill(next(name for name, one in cluster.addresses.items() if one == client._executors._routes._relay))
+    cluster.kill(next(name for name, one in cluster.addresses.items() if one == client._executors._router.last_relay))
     gate.write_text("after\n")
     assert [chunk.data for chunk in chunks] == [b"after\n"]
     assert size + sum(map(len, parts)) == 40 << 20

@@ -78,7 +78,7 @@ def test_executors_that_stop_together_hand_their_data_to_the_masters(new_cluster
 def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster):
     cluster = new_cluster(masters=3, executors=1, master_config=CONFIG)
     client = cluster.client()
-    client._blobs._routes._is_direct = lambda route, project: False  # as if only the masters could be reached
+    stores.use_only_relays(client)
     handle = client.put(DATA)
     script = "import os, tiflow; handle = tiflow.Client().put(bytes(9_000_000)); os._exit(0)"
     subprocess.run(

@@ -79,7 +79,7 @@ def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
 
 
 def test_a_client_that_reaches_the_executor_reads_directly(cluster, monkeypatch):
-    monkeypatch.setattr("tiflow.rpc.to_executors.PROBE_WAIT_S", 30)
+    monkeypatch.setattr("tiflow.rpc.routes.PROBE_WAIT_S", 30)
     monkeypatch.delattr(api, "ReadExecutor")
     assert [result.value for result in cluster.client().run_python("builtins:bytes", [999]).results()] == [bytes(999)]
 

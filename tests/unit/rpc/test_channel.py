@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.masters import Methods
-from tiflow.rpc import api
+from tiflow.rpc import api, options
 from tiflow.rpc import to_masters as channel
 from tiflow.spec.views import JobInfo, JobUpdate
 
@@ -82,10 +82,10 @@ def firewall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Firewall]:
         "grpc.http2.min_ping_interval_without_data_ms": PING_MS // 5,
     }
     client, server = (
-        tuple((name, faster.get(name, value)) for name, value in options)
-        for options in (channel.OPTIONS, (*channel.SERVER_OPTIONS, ("grpc.http2.max_ping_strikes", 1)))
+        tuple((name, faster.get(name, value)) for name, value in given)
+        for given in (options.CHANNEL_OPTIONS, (*options.SERVER_OPTIONS, ("grpc.http2.max_ping_strikes", 1)))
     )
-    monkeypatch.setattr(channel, "OPTIONS", client)
+    monkeypatch.setattr(options, "CHANNEL_OPTIONS", client)
     with ThreadPoolExecutor(4) as threads:
         served = grpc.server(threads, options=server)
         served.add_generic_rpc_handlers((Methods(Master()),))

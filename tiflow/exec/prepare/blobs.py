@@ -18,7 +18,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.prepare.pipeline import doing
 from tiflow.exec.worker.pages import Pages
 from tiflow.rpc import api
-from tiflow.rpc.masters import Masters
+from tiflow.rpc.to_peers import Masters
 from tiflow.rpc.to_peers import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
 from tiflow.spec.failures import CannotRun

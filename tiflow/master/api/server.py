@@ -18,7 +18,7 @@ from tiflow.master.api.session_relay import Relay
 from tiflow.master.auth.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.leader.term import LeaseNotEnded
-from tiflow.rpc import status, to_masters
+from tiflow.rpc import options, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE, path
@@ -28,7 +28,7 @@ from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
-    *to_masters.SERVER_OPTIONS,
+    *options.SERVER_OPTIONS,
     ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S * 1_000)),
     ("grpc.max_connection_age_ms", int(GRPC_AGE_S * 1_000)),
     ("grpc.max_receive_message_length", 14 << 20),  # a batch of Raft: 4 MiB, and one more entry of 8 MiB
