@@ -9,8 +9,8 @@ closed, without a goodbye, like machines that fail.
 
 # ruff: noqa: E402  gRPC reads its settings when it is imported
 
-from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.daemon import eventloop
+from tiflow.rpc.leader_search import LeaderSearch
 
 eventloop.prepare_grpc()
 
@@ -20,7 +20,6 @@ import gc
 import os
 import random
 import sys
-from itertools import cycle
 from time import monotonic
 from typing import Any
 

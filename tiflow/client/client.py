@@ -40,8 +40,8 @@ from tiflow.client.target import choose, is_in_task
 from tiflow.client.tokens import Tokens
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
-from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import saved_ca_path

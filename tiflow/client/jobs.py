@@ -26,8 +26,8 @@ from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
 from tiflow.rpc import api
-from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.failures import describe
 from tiflow.spec.job_filter import JobFilter, parse_states

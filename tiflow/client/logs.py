@@ -12,8 +12,7 @@ from msgspec import Struct
 from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
-from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.rpc.to_executors import Canceled
+from tiflow.rpc.to_executors import Canceled, ExecutorChannels
 from tiflow.spec.views import TaskInfo
 
 if TYPE_CHECKING:

@@ -40,8 +40,8 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
-from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import ResultFile
 from tiflow.spec.items import items_encode

@@ -196,9 +196,8 @@ async def _serve(
     from tiflow.exec.run.members import Members
     from tiflow.exec.run.runner import Runner, now
     from tiflow.framework import types
-    from tiflow.rpc.to_peers import Masters
     from tiflow.rpc.server import Connections
-    from tiflow.rpc.to_peers import Channels
+    from tiflow.rpc.to_peers import Channels, Masters
     from tiflow.security import expiry
     from tiflow.security.local_key import LocalKey
     from tiflow.security.signed import KEY_BYTES
@@ -408,9 +407,9 @@ async def _served(
 
     from tiflow.exec.net.server import Server
     from tiflow.rpc.host import host_info
+    from tiflow.rpc.options import SERVER_OPTIONS
     from tiflow.rpc.server import GuardedServer
     from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
-    from tiflow.rpc.options import SERVER_OPTIONS
     from tiflow.security.tls import add_port
 
     server = grpc.aio.server(options=SERVER_OPTIONS)

@@ -239,7 +239,9 @@ class ExecutorChannels:
         with self._asking, suppress(FailedPrecondition, Unavailable):
             if len(self._tickets) >= TICKETS_MAX:
                 self._tickets = {}
-            ticket = self._tickets.get(key) or self._masters.call(api.GetTicket(read.job_uid, uid), timeout_s=TICKET_S)
+            ticket = self._tickets.get(key) or self._masters.call(
+                api.GetTicket(read.job_uid, uid), timeout_s=TICKET_S
+            )
             self._tickets[key] = ticket
         return ticket
 
@@ -248,8 +250,9 @@ class ExecutorChannels:
             uid = self._uids.get(address)
             if uid:
                 return uid
-            executors = sorted(self._masters.call(api.ListExecutors()), key=lambda executor: executor.incarnation)
-            self._uids = {executor.address: executor.uid for executor in executors}
+            executors = self._masters.call(api.ListExecutors())
+            oldest_first = sorted(executors, key=lambda executor: executor.incarnation)
+            self._uids = {executor.address: executor.uid for executor in oldest_first}
             return self._uids.get(address, "")
 
 

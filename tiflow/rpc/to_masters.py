@@ -15,8 +15,6 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from tiflow.rpc.leader_search import Backoff, LeaderSearch
-from tiflow.rpc.options import Option, channel_options
 from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
     InvalidArgument,
@@ -29,6 +27,8 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
+from tiflow.rpc.leader_search import Backoff, LeaderSearch
+from tiflow.rpc.options import Option, channel_options
 from tiflow.rpc.server import AUTHORIZATION, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint

@@ -7,10 +7,10 @@ from typing import Any, TypeAlias, TypeVar
 
 import grpc.aio
 
+from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.executor_calls import call_executor, holder_call, read_error
-from tiflow.errors import NotLeader, OutcomeUnknown, Unavailable
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
 from tiflow.rpc.status import from_rpc_error

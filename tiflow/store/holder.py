@@ -13,9 +13,9 @@ from typing import BinaryIO, TypeAlias
 import structlog
 from msgspec.structs import replace
 
-from tiflow.rpc.routes import through_masters
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
+from tiflow.rpc.routes import through_masters
 from tiflow.rpc.to_peers import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, Part, ResultFile, Route
 from tiflow.spec.model import Blob

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from tests.unit.master.test_full_queue import Stage
-from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.exec.net.pace import BACKOFF, Pace
 from tiflow.master.leader.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.sched.state.commands import ExpireExecutor, SubmitJob
 from tiflow.sched.state.room import Room
 from tiflow.security.principal import STRANGER, Caller

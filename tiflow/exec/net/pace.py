@@ -2,9 +2,9 @@
 
 from msgspec import Struct
 
-from tiflow.rpc.leader_search import Backoff
 from tiflow.config.timings import TTL_PER_STRETCH
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.leader_search import Backoff
 
 BACKOFF = Backoff(first_s=0.1, max_s=0.2)  #: long enough for many executors, since each attempt opens a connection
 CONNECT_S_MAX = 1.0

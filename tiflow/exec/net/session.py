@@ -19,8 +19,6 @@ import grpc.aio
 import structlog
 from msgspec import Struct
 
-from tiflow.rpc.leader_search import LeaderSearch
-from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
@@ -32,6 +30,8 @@ from tiflow.exec.reports import convert, journal, reporter
 from tiflow.exec.reports.journal import Journal
 from tiflow.exec.run.runner import Runner, now
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.leader_search import LeaderSearch
+from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import is_ours
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.tls import Credentials, open_aio_channel

@@ -18,8 +18,7 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.prepare.pipeline import doing
 from tiflow.exec.worker.pages import Pages
 from tiflow.rpc import api
-from tiflow.rpc.to_peers import Masters
-from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.items import check_values

@@ -13,8 +13,7 @@ from tiflow.exec.prepare.pipeline import NotYet
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET, read_error
-from tiflow.rpc.to_peers import Masters
-from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.spec.model import SOURCE_FILES_MAX, TASKS_PER_JOB_MAX
 
 SILENCE_S_MAX = 30.0  #: time that an executor gets for the next part of its reply

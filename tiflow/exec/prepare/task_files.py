@@ -21,8 +21,7 @@ from tiflow.exec.boxes.pool import REMOVER
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.earlier_outputs import EarlierGroup, Lost, Output
-from tiflow.rpc.to_peers import Masters
-from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.spec import packs
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf

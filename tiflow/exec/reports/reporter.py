@@ -16,12 +16,12 @@ from collections.abc import Iterator, Sequence
 import grpc
 from msgspec import Struct, json
 
-from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.base import stderr
 from tiflow.errors import InvalidArgument, escape
 from tiflow.exec.agent import outbox
 from tiflow.exec.reports import journal, salvage
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.tls import Credentials, open_channel
 

@@ -44,9 +44,8 @@ from tiflow.framework.types import preset_entries
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import TICKET, address_of
-from tiflow.rpc.to_peers import Masters
 from tiflow.rpc.status import from_rpc_error
-from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.spec.model import TASKS_PER_JOB_MAX, Framework
 
 DELIVER_S = 30.0  #: time that another member gets to handle messages or a request

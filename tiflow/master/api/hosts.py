@@ -19,8 +19,8 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
-from tiflow.rpc.status import from_rpc_error
 from tiflow.rpc.options import channel_options
+from tiflow.rpc.status import from_rpc_error
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import Executor

@@ -10,7 +10,7 @@ import grpc
 
 from tiflow.errors import Unavailable
 from tiflow.master.context import StateReader
-from tiflow.rpc import api, to_masters
+from tiflow.rpc import api
 from tiflow.rpc.executor_calls import read_error
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import ADMIN, Caller
