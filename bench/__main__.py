@@ -19,9 +19,10 @@ BENCHMARKS = {
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
     "durable": "durable jobs: latency, steps per second, CPU time and memory",
     "peers": "tiflow compared with Gearman, Ray, Dask, Celery and Dramatiq",
-    "cvs": "the job type cvs compared with rsync",
     "replicate": "the job type replicate compared with mysqldump, and changes per second",
 }
+#: the benchmarks that are not in this directory
+MODULES = {"replicate": "packages.replicate.bench"}
 
 
 def main(args: list[str]) -> None:
@@ -33,7 +34,7 @@ def main(args: list[str]) -> None:
     name, *arguments = args
     if name not in BENCHMARKS:
         sys.exit(f"There is no benchmark {name!r}. Choose from: {', '.join(BENCHMARKS)}")
-    os.execv(sys.executable, [sys.executable, "-m", f"bench.{name}", *arguments])
+    os.execv(sys.executable, [sys.executable, "-m", MODULES.get(name, f"bench.{name}"), *arguments])
 
 
 if __name__ == "__main__":

@@ -7,10 +7,11 @@ directory=.tools/lowest-versions
 python=$directory/bin/python
 rm -rf "$directory"
 .venv/bin/uv venv --quiet --python .venv/bin/python "$directory"
-.venv/bin/uv pip install --quiet --compile-bytecode --python "$python" --resolution lowest-direct -r pyproject.toml
+.venv/bin/uv pip install --quiet --compile-bytecode --python "$python" --resolution lowest-direct \
+    -r pyproject.toml -r packages/replicate/pyproject.toml --excludes <(echo tiflow)
 grep -oE '^(pytest|pytest-asyncio|hypothesis|prometheus-client|pyyaml)==[^ ]+' requirements-dev.lock |
     .venv/bin/uv pip install --quiet --python "$python" -r -
-pwd >"$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tiflow-checkout.pth"
+"$python" scripts/register-checkout.py
 
 "$python" -m pytest -q --tiers=1,2,3 "$@" </dev/null \
     tests/unit/spec/test_encoding.py \
@@ -19,5 +20,5 @@ pwd >"$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/t
     tests/api/test_rest.py::test_a_job_is_submitted_read_retried_and_deleted \
     'tests/system/rest/test_availability.py::test_old_callers_work_until_a_proof_is_required[True]' \
     tests/api/test_jobs.py::test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks \
-    tests/system/replicate/test_replication.py::test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked \
+    packages/replicate/tests/system/test_replication.py::test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked \
     tests/system/faults/test_failover.py::test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once

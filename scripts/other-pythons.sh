@@ -24,9 +24,10 @@ while read -r version python; do
         "$python" -m venv "$directory"
         .venv/bin/uv pip install --quiet --require-hashes --python "$directory/bin/python" -r requirements-dev.lock ||
             "$directory/bin/python" -m pip --disable-pip-version-check --quiet install --require-hashes -r requirements-dev.lock
-        pwd >"$("$directory/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tiflow-checkout.pth"
         touch "$directory/.done"
     fi
+    "$directory/bin/python" scripts/register-checkout.py
     echo "---- Python $version"
-    "$directory/bin/python" -m pytest -q --tiers=1,2,3 -n 4 --dist loadfile --no-loadscope-reorder tests/unit "$@" </dev/null
+    "$directory/bin/python" -m pytest -q --tiers=1,2,3 -n 4 --dist loadfile --no-loadscope-reorder \
+        tests/unit packages/*/tests/unit "$@" </dev/null
 done <<<"$found"

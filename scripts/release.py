@@ -62,6 +62,10 @@ class Release:
     def image(self) -> str:
         return f"{self.repository}:{self.version}"
 
+    @property
+    def replicate_wheel(self) -> Path:
+        return self.out / f"tiflow_replicate-{self.version}-py3-none-any.whl"
+
     def file(self, suffix: str) -> Path:
         return self.out / f"tiflow-{self.version}{suffix}"
 
@@ -155,8 +159,9 @@ def check_programs() -> None:
 
 def build_packages(release: Release) -> None:
     run(sys.executable, "-m", "hatchling", "build", "--directory", release.out, cwd=release.source)
-    client = release.source / "packaging/client"
-    run(sys.executable, "-m", "hatchling", "build", "--target=wheel", "--directory", release.out, cwd=client)
+    for name in ("packaging/client", "packages/replicate"):
+        project = release.source / name
+        run(sys.executable, "-m", "hatchling", "build", "--target=wheel", "--directory", release.out, cwd=project)
     shutil.copy(release.source / "requirements.lock", release.out)
 
 
@@ -195,6 +200,7 @@ def collect_wheels(release: Release, arch: str) -> Path:
     )
     (directory / "requirements.lock").write_text("\n".join(pins) + "\n")
     shutil.copy(release.file("-py3-none-any.whl"), wheels)
+    shutil.copy(release.replicate_wheel, wheels)
     return directory
 
 
@@ -254,6 +260,7 @@ def build_image(release: Release, arch: str, bundle: Path, bases: Mapping[str, s
     shutil.copy(bundle / "requirements.lock", context)
     (context / "dist").mkdir()
     wheel = Path(shutil.copy(release.file("-py3-none-any.whl"), context / "dist"))
+    shutil.copy(release.replicate_wheel, context / "dist")
     target = f"--target=/opt/tiflow/lib/python{PYTHONS[0]}/site-packages"
     arguments = {
         "BASE": bases[arch],

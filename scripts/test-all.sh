@@ -47,12 +47,12 @@ part_long-faults() { # a minute without MariaDB, three minutes of kills for dura
 
 part_replicate() { # replicate 10,000,000 rows under load while processes and databases are killed
     scripts/test-setup.sh 1
-    $python -m tests.system.replicate.chaos "$@"
+    $python -m packages.replicate.tests.system.chaos "$@"
 }
 
 part_mysql() { # the metadata database and replicate with MySQL 9 instead of MariaDB
     scripts/mysql-server.sh
-    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata tests/system/replicate \
+    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata packages/replicate/tests/system \
         tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention,checkpoints}.py "$@"
 }
 

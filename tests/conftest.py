@@ -26,7 +26,14 @@ atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True
 os.environ["XDG_DATA_HOME"] = os.path.join(os.environ["XDG_CONFIG_HOME"], "data")
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
-SLOW = ("tests/system/", "tests/api/", "tests/unit/exec/", "tests/sim/", "tests/unit/sched/test_machine.py")
+SLOW = (
+    "packages/replicate/tests/system/",
+    "tests/system/",
+    "tests/api/",
+    "tests/unit/exec/",
+    "tests/sim/",
+    "tests/unit/sched/test_machine.py",
+)
 
 
 def pytest_configure() -> None:

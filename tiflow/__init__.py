@@ -1,8 +1,8 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, of `tiflow.aio` for asyncio, of `tiflow.framework` for job types,
-of `tiflow.testing` for their tests, and of `tiflow.joblib` and `tiflow.prefect`. Everything else may change in any
-release.
+of `tiflow.testing` for their tests, of `tiflow.cli.plugin` for their commands, and of `tiflow.joblib`. Everything
+else may change in any release.
 
 The suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms` is a point in
 time, in milliseconds since 1970.
@@ -134,6 +134,9 @@ _WITHOUT_CLIENT = {
     **dict.fromkeys(("Job", "job", "sleep", "wait_for_signal"), "tiflow.client.durable.job"),
     **dict.fromkeys(("CurrentStep", "current_step"), "tiflow.client.durable.perform"),
     **dict.fromkeys(("TaskFailed", "TiflowError"), "tiflow.errors"),
+    **dict.fromkeys(("FailedPrecondition", "InvalidArgument", "NotFound"), "tiflow.errors"),
+    **dict.fromkeys(("OutcomeUnknown", "ResourceExhausted", "Unavailable"), "tiflow.errors"),
+    "JobInfo": "tiflow.spec.views",
 }
 
 

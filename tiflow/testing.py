@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 from msgspec import Raw, Struct, msgpack
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
-from tiflow.framework.member import JobMaster, Member, WorkerView
+from tiflow.framework.member import JobMaster, Member
 from tiflow.framework.port import (
     CANCELED,
     CHECK_UPDATE,
@@ -47,6 +47,7 @@ from tiflow.framework.port import (
 )
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.simulated_loop import JumpingLoop
+from tiflow.framework.workers import WorkerView
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, RetryPolicy
 from tiflow.systems import require_full_package
 

@@ -1,8 +1,8 @@
 """A pytest plugin that selects tests by tier. docs/testing.md describes what belongs in each tier.
 
-The directory of a test gives its tier: 2 in tests/system, and 1 everywhere else. `@pytest.mark.tier(n)` on a test, a
-parameter or a module overrides that. `--tiers` selects the tiers to run, but a file or test that is named on the
-command line always runs.
+The directory of a test gives its tier: 2 in tests/system, also in that of a package, and 1 everywhere else.
+`@pytest.mark.tier(n)` on a test, a parameter or a module overrides that. `--tiers` selects the tiers to run, but a
+file or test that is named on the command line always runs.
 
 A run that includes tier 3 is stricter in two ways: Hypothesis draws new examples, and a skipped test fails.
 """
@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-SYSTEM = Path(__file__).parents[1] / "system"
+ROOT = Path(__file__).parents[2]
+SYSTEM = [ROOT / "tests/system", *ROOT.glob("packages/*/tests/system")]
 TIERS = {1, 2, 3}
 #: Start the reason of a skip with this if installing something cannot help, such as a MySQL-only test on MariaDB.
 NOT_APPLICABLE = "not applicable:"
@@ -40,10 +41,14 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("random" if 3 in config.option.tiers else "fixed")
 
 
+def is_system_test(path: Path) -> bool:
+    return any(path.is_relative_to(directory) for directory in SYSTEM)
+
+
 def tier_of(item: pytest.Item) -> int:
     marker = item.get_closest_marker("tier")
     if marker is None:
-        return 2 if item.path.is_relative_to(SYSTEM) else 1
+        return 2 if is_system_test(item.path) else 1
     (tier,) = marker.args
     if tier not in TIERS:
         raise pytest.UsageError(f"{item.nodeid}: the tier must be 1, 2 or 3, not {tier!r}")
@@ -52,7 +57,7 @@ def tier_of(item: pytest.Item) -> int:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import system tests that cannot be selected. Some need programs that tier 1 does not install."""
-    if 2 in config.option.tiers or not collection_path.is_relative_to(SYSTEM):
+    if 2 in config.option.tiers or not is_system_test(collection_path):
         return None
     if collection_path.match("test_*.py") and "mark.tier(" not in collection_path.read_text():
         return True

@@ -86,10 +86,11 @@ class Group(click.Group):
     command_class = Command
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
-        name, names = args[0], self.list_commands(ctx)
-        if name not in names and not (ctx.resilient_parsing or name.startswith("-")):
+        name = args[0]
+        if not (ctx.resilient_parsing or name.startswith("-")) and self.get_command(ctx, name) is None:
             from difflib import get_close_matches
 
+            names = self.list_commands(ctx)
             similar = _HABITS[name] if _HABITS.get(name) in names else " or ".join(get_close_matches(name, names, 2))
             ctx.fail(f"No such command {name!r}" + (f" (did you mean {similar}?)" if similar else ""))
         return super().resolve_command(ctx, args)
@@ -124,7 +125,10 @@ class CommandGroup(Group, Command):
 
 
 def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], Command]:
-    """Like `click.command`, for a `Command`."""
+    """Like `click.command`, but add the options for the output and the connection.
+
+    With `reads=True`, the command changes nothing and also has --watch. With `local=True`, it needs no cluster.
+    """
     return click.command(name, Command, **settings)
 
 

@@ -1,7 +1,8 @@
 """The command `tiflow`. Each error is one line on stderr and an exit code (`tiflow.errors`), never a traceback.
 
 The modules named in COMMANDS are imported when their command is used. That keeps `tiflow --help` fast, and lets an
-executor start its guardian before gRPC is loaded.
+executor start its guardian before gRPC is loaded. Installed packages can add commands with entry points. These are
+searched only for the help and for a name that is not in COMMANDS, and are also imported only when they are used.
 """
 
 import io
@@ -9,7 +10,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,9 +18,12 @@ import click
 from tiflow import __version__
 from tiflow.cli.command import CommandGroup, LazyGroup
 from tiflow.cli.output import BROKEN_PIPE, echo, print_error
-from tiflow.errors import TiflowError
+from tiflow.entry_points import find_entry_points
+from tiflow.errors import FailedPrecondition, TiflowError
 
 if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
+
     from click.shell_completion import CompletionItem
 
 COMMANDS = {
@@ -30,7 +34,6 @@ COMMANDS = {
     "top": ("tiflow.cli.top:top", "Show jobs and executors live, on the full screen."),
     "job": ("tiflow.cli.job:job", "Submit, watch and manage jobs."),
     "deploy": ("tiflow.cli.deploy:deploy", "Deploy the durable jobs of a Python file."),
-    "replicate": ("tiflow.cli.replicate:replicate", "Check and inspect jobs that replicate a database."),
     "schedule": ("tiflow.cli.schedule:schedule", "Run jobs on a cron schedule."),
     "project": ("tiflow.cli.project:project", "Manage projects: quotas and shares of the slots."),
     "executor": ("tiflow.cli.executor:executor", "Run an executor; inspect and drain executors."),
@@ -48,6 +51,7 @@ COMMANDS = {
     "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
     "version": ("tiflow.cli.completion:version", "Print the version."),
 }
+PLUGIN_GROUP = "tiflow.commands"
 INTERRUPTED, BUG = 130, 70
 
 
@@ -60,8 +64,48 @@ def _exit_on_broken_pipe() -> Iterator[None]:
         raise click.exceptions.Exit(BROKEN_PIPE) from None
 
 
+def _plugins() -> dict[str, "EntryPoint"]:
+    """Return the commands of installed packages. They cannot replace a built-in command."""
+    found = find_entry_points(PLUGIN_GROUP)
+    return {name: found[name] for name in sorted(found) if name not in COMMANDS}
+
+
+def _load_plugin(point: "EntryPoint") -> click.Command:
+    problem = f"the command {point.name} ({point.value}) cannot be loaded"
+    remedy = "upgrade or uninstall the package that provides it"
+    try:
+        command = point.load()
+    except Exception as error:  # noqa: BLE001  the import runs any code of the plug-in
+        raise FailedPrecondition(f"{problem}: {type(error).__name__}: {error}; {remedy}") from None
+    if not isinstance(command, click.Command):
+        raise FailedPrecondition(f"{problem}: it is not a click command; {remedy}")
+    return command
+
+
+def _summaries() -> dict[str, str]:
+    """Return one line of help for each command. For a plug-in, this is the description of its package."""
+    summaries = {name: summary for name, (_, summary) in COMMANDS.items()}
+    for name, point in _plugins().items():
+        summaries[name] = ""
+        with suppress(OSError, TypeError, ValueError):  # the metadata is damaged
+            if point.dist is not None:
+                summaries[name] = " ".join(point.dist.metadata.get_all("Summary", []))
+    return summaries
+
+
 class Root(LazyGroup, CommandGroup):
     """Lists its commands without importing them."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return [*COMMANDS, *_plugins()]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in COMMANDS:
+            return super().get_command(ctx, cmd_name)
+        point = _plugins().get(cmd_name)
+        if point is None:
+            return None
+        return _load_plugin(point)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         with _exit_on_broken_pipe():
@@ -75,13 +119,13 @@ class Root(LazyGroup, CommandGroup):
         from click.shell_completion import CompletionItem
 
         found = [
-            CompletionItem(name, help=help) for name, (_, help) in COMMANDS.items() if name.startswith(incomplete)
+            CompletionItem(name, help=help) for name, help in _summaries().items() if name.startswith(incomplete)
         ]
         return found + click.Command.shell_complete(self, ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, help) for name, (_, help) in COMMANDS.items()])
+            formatter.write_dl(list(_summaries().items()))
 
 
 @click.group(

@@ -63,6 +63,7 @@ def shows_data() -> bool:
 
 
 def is_wide() -> bool:
+    """Whether the user has asked for all columns and rows, with `-o wide`."""
     return given().format == "wide"
 
 

@@ -246,7 +246,7 @@ class JobMethods(ClusterMethods):
 
         Example::
 
-            client.update("replicate", tiflow.load_job("replicate.toml"))
+            client.update("mirror", tiflow.load_job("mirror.toml"))
             client.update("fake", {"worker-count": 8})
 
         Args:

@@ -8,8 +8,8 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.framework.member import WorkerSpec
 from tiflow.framework.port import GRACE_S_MAX, MASTER_GROUP, WORKERS_MAX, About
+from tiflow.framework.workers import WorkerSpec
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, RetryPolicy, advertised
 from tiflow.spec.parse import parse_resources, parse_selector

@@ -1,12 +1,12 @@
 """The metrics of a member, and its routes for HTTP requests."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, TypeAlias
 
 from msgspec import json
 
 from tiflow.errors import TiflowError
-from tiflow.framework.member import Route
 from tiflow.framework.port import (
     BODY_BYTES_MAX,
     RESERVED_ROUTES,
@@ -17,6 +17,9 @@ from tiflow.framework.port import (
     metric_error,
 )
 from tiflow.spec.failures import cut, describe
+
+#: handler of HTTP requests; see `Member.route`
+Route: TypeAlias = Callable[[Request], Awaitable[Response | dict[str, Any] | list[Any] | bytes | str | None]]
 
 METHODS = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE")
 

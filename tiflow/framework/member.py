@@ -6,25 +6,39 @@ start of `run` (`load`). Workers keep running when their job master dies or the 
 attempt of the job master finds them in `workers`.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, ClassVar, Protocol
 
-from msgspec import Struct
-
-from tiflow.framework.port import MASTER, Request, Response, StopReason
-from tiflow.spec.model import PlacementPolicy, RetryPolicy
-
-if TYPE_CHECKING:
-    from tiflow.framework.runtime import Runtime
-
-#: handler of HTTP requests; see `Member.route`
-Route: TypeAlias = Callable[[Request], Awaitable[Response | dict[str, Any] | list[Any] | bytes | str | None]]
-
-DEFAULT_KIND = "worker"
+from tiflow.framework.endpoints import Metrics, Route, Routes
+from tiflow.framework.port import MASTER, About, Request, Response, StopReason
+from tiflow.framework.promise import Promise
+from tiflow.framework.team import Team
+from tiflow.framework.workers import DEFAULT_KIND, WorkerSpec, WorkerView
 
 
 class Final(Exception):
     """An error that a retry cannot fix. Raise it in `run` or in a hook: the member fails and is not retried."""
+
+
+class MemberServices(Protocol):
+    """The operations to which a member delegates its methods. `tiflow.framework.runtime.Runtime` implements them."""
+
+    about: About
+    metrics: Metrics
+    promise: Promise
+    routes: Routes
+    team: Team
+
+    def report(self, status: Mapping[str, Any]) -> None: ...
+    async def save(self, key: str, value: Any) -> None: ...
+    async def load(self, key: str, default: Any) -> Any: ...
+    async def discard(self, key: str) -> None: ...
+    async def saved(self, prefix: str) -> list[str]: ...
+    async def request(self, to: str, request: Request) -> Response: ...
+    async def send(self, to: str, message: Any) -> None: ...
+    async def flush(self) -> None: ...
+    async def set_workers(self, kinds: Collection[str], workers: Mapping[str, Any]) -> None: ...
+    async def workers_ended(self) -> None: ...
 
 
 class Member:
@@ -41,7 +55,7 @@ class Member:
     log: Any  #: structlog logger, bound with job, task and attempt; it writes to the stderr of the task
     #: seconds for which the event loop may be blocked; then the member is killed and replaced. 0 means unlimited
     heartbeat_timeout_s: ClassVar[float] = 20.0
-    _runtime: "Runtime"
+    _runtime: MemberServices
 
     async def on_start(self) -> None:
         """Prepare the member: load checkpoints (`load`) and register request handlers (`route`).
@@ -207,41 +221,6 @@ class Worker(Member):
             ValueError: The message cannot be encoded or exceeds 1 MiB.
         """
         await self._runtime.send(MASTER, message)
-
-
-class WorkerSpec(Struct, frozen=True):
-    """The declaration of a worker that needs more than a config. See `JobMaster.set_workers`."""
-
-    config: Mapping[str, Any] = {}  #: `Member.config` of the worker
-    kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`; by default the class `JobMaster.worker`
-    selectors: Sequence[str] = ()  #: conditions on the labels of executors, for example "zone=eu"
-    #: its needs, like [resources] in a job file
-    resources: Mapping[str, float | str] = {}
-    #: how the workers of its kind are spread; `PlacementPolicy(max_per_executor=1)` puts each on another executor
-    placement: PlacementPolicy = PlacementPolicy()
-    retry: RetryPolicy | None = None  #: when it is started again after a failure; by default as the job file says
-    grace_s: float = 5.0  #: seconds between `on_stop` and SIGKILL
-
-
-class WorkerView(Struct):
-    """The state of a worker, as its job master sees it. The object is updated in place."""
-
-    name: str  #: for example "part-3"
-    kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`
-    state: str = "waiting"  #: waiting, placed, running, succeeded, failed or canceled
-    attempt: int = 1  #: the current or next attempt, or 0 if the worker has ended
-    #: failed attempts; reset to 1 when an attempt fails that ran for at least `RetryPolicy.backoff_reset_s`
-    failures: int = 0
-    losses: int = 0  #: attempts lost with their executor; reset to 1 when an attempt is lost that ran for a minute
-    executor: str = ""  #: name of the executor of the current attempt
-    error: str = ""  #: error of the newest failure
-    status: dict[str, Any] = {}  #: newest status that the worker reported
-    result: Any = None  #: return value of `run`
-
-    @property
-    def ended(self) -> bool:
-        """Whether the worker has succeeded, failed or been canceled."""
-        return self.state in ("succeeded", "failed", "canceled")
 
 
 class JobMaster(Member):

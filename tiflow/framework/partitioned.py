@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.framework.member import DEFAULT_KIND, Final, JobMaster, Worker, WorkerSpec, WorkerView
+from tiflow.framework.member import Final, JobMaster, Worker
 from tiflow.framework.port import CHECKPOINT_BYTES_MAX, GRACE_S_MAX, WORKERS_MAX, StopReason
+from tiflow.framework.workers import DEFAULT_KIND, WorkerSpec, WorkerView
 from tiflow.spec.failures import cut, describe, traceback_of
 from tiflow.spec.model import RetryPolicy
 

@@ -7,8 +7,8 @@ from typing import TypeAlias
 
 from msgspec import Struct, msgpack
 
-from tiflow.framework.member import WorkerView
 from tiflow.framework.port import FAILED, LOST, Port, WorkerRow
+from tiflow.framework.workers import WorkerView
 from tiflow.spec.model import Framework, GroupSpec
 
 REQUESTS_MAX = 32  #: requests to the leader at the same time

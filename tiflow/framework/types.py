@@ -8,24 +8,20 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
+from tiflow.entry_points import find_entry_points
 from tiflow.errors import InvalidArgument
 from tiflow.framework.member import JobMaster, Member
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import TYPE_LABEL, Framework
 
 GROUP: Final = "tiflow.job_types"
-OWN: Final = {
-    "fake": "tiflow.job_types.fake:Fake",
-    "cvs": "tiflow.job_types.cvs:Cvs",
-    "replicate": "tiflow.job_types.replicate.job:Replicate",
-}  #: built-in types; found even if tiflow runs from a source directory, without entry points
+#: built-in types; found even if tiflow runs from a source directory, without entry points
+OWN: Final = {"fake": "tiflow.job_types.fake:Fake"}
 
 
 def all_entries(entries: Mapping[str, str]) -> dict[str, str]:
     """Return `module:Class` of all job types by name. `entries` from the settings override installed packages."""
-    from importlib.metadata import entry_points  # slow to import, and most members do not need it
-
-    installed = {point.name: point.value for point in entry_points(group=GROUP)}
+    installed = {name: point.value for name, point in find_entry_points(GROUP).items()}
     return OWN | installed | dict(entries)
 
 

@@ -13,6 +13,7 @@ from starlette.routing import Route
 from tiflow.errors import NotFound
 from tiflow.web.errors import error_response
 from tiflow.web.guard import PAGES
+from tiflow.web.panels import read_panels
 from tiflow.web.route import Master, accepts_gzip
 
 DIRECTORY = Path(__file__).with_name("static")
@@ -45,10 +46,16 @@ def dashboard_routes(master: Master, cluster_name: str) -> list[Route]:
 
 
 def _read(cluster_name: str) -> dict[str, _File]:
-    files = {}
-    for path in DIRECTORY.rglob("*.*"):
-        data = path.read_bytes().replace(b"{cluster-name}", html.escape(cluster_name).encode())
-        tag = f'W/"{hashlib.sha256(data).hexdigest()[:16]}"'
-        file = _File(_TYPES.get(path.suffix, "text/plain"), data, gzip.compress(data, mtime=0), tag)
-        files[path.relative_to(DIRECTORY).as_posix()] = file
-    return files
+    contents = {path.relative_to(DIRECTORY).as_posix(): path.read_bytes() for path in DIRECTORY.rglob("*.*")}
+    panels = read_panels()
+    for job_type, code in panels.items():
+        contents[f"panels/{job_type}.js"] = code
+    page = contents["index.html"].replace(b"{panels}", " ".join(sorted(panels)).encode())
+    contents["index.html"] = page.replace(b"{cluster-name}", html.escape(cluster_name).encode())
+    return {name: _prepare(name, data) for name, data in contents.items()}
+
+
+def _prepare(name: str, data: bytes) -> _File:
+    media_type = _TYPES.get(Path(name).suffix, "text/plain")
+    tag = f'W/"{hashlib.sha256(data).hexdigest()[:16]}"'
+    return _File(media_type, data, gzip.compress(data, mtime=0), tag)

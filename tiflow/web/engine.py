@@ -14,7 +14,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 
-OUR_TYPES = {"FakeJob": "fake", "CVSDemo": "cvs"}
+OUR_TYPES = {"FakeJob": "fake"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
 TOML_STEPS_MAX = 1_000_000
 #: The engine's clients send these in the query or the body, often with made-up values, so they choose no project.

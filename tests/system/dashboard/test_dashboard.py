@@ -15,9 +15,9 @@ from playwright.sync_api import Browser, expect
 
 import tiflow
 from bench.scale.__main__ import simulated
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import REPOSITORY, Cluster, eventually
+from tests.support.plugins import write_plugin
 from tests.support.rest import WAITS, Http
-from tests.support.work import scripted
 from tests.system.dashboard.browser import DESKTOP, PROGRAM, Person, chromium
 from tests.system.dashboard.proxy import proxy
 
@@ -36,7 +36,7 @@ def browser() -> Iterator[Browser]:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     config = {"http": {"cluster-name": '"<test>', "allowed-hosts": ["plain.test"]}}
-    with Cluster(masters=1, executors=1, slots=2, master_config=config, executor_config=scripted.AS_REPLICATE) as one:
+    with Cluster(masters=1, executors=1, slots=2, master_config=config) as one:
         yield one
 
 
@@ -65,31 +65,24 @@ def person(visit, http: Http) -> Iterator[Person]:
     assert one.faults == []
 
 
-def test_a_replication_is_watched_and_steered(person: Person, http: Http, cluster: Cluster):
-    client = cluster.client()
-    job = client.run_job("replicate", scripted.CONFIG, id="shop")
-    status = scripted.STATE["status"] | {"check": scripted.CHECKED}
-    state = scripted.STATE | {"status": status, "check": scripted.CHECKED}
-    eventually(lambda: client.ask("shop", "set", post=state).status == 204, retry=(tiflow.TiflowError,))
-    eventually(lambda: job.info().members[0].status)
+def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tmp_path: Path):
+    panels = {
+        "good.js": 'import { html } from "../plugin.js"; export default ({ job }) => html`Panel of ${job.id}`;',
+        "throws.js": 'export default () => { throw new Error("on purpose"); };',
+        "invalid.js": "not JavaScript",
+    }
+    entry_points = "".join(f"{file.removesuffix('.js')} = sample:{file}\n" for file in panels)
+    write_plugin(tmp_path, "sample", f"[tiflow.panels]\n{entry_points}", panels)
+    cluster = new_cluster(masters=1, executors=0, env={"PYTHONPATH": f"{REPOSITORY}:{tmp_path}"})
+    person = visit(Http.of(cluster))
 
-    person.opens("jobs/shop", "The job waits*DROP TABLE t", "Copying 250 of 1,000 rows*25 %, about 12 s left")
-    person.sees("Lag*2.5 s", "5,200", "0-1-77", "duplicate*key id = 7", "id = 7: missing", "copy.orders*25 %")
-    person.finds_it_accessible()
-    for button, verb in (("Skip…", "Skip transaction"), ("Repair…", "Check and repair")):
-        person.chooses(button)
-        person.page.get_by_role("button", name=verb).press("Enter")
-        expect(person.page.locator("dialog")).to_have_count(0)
-    assert http("GET", "jobs/shop/posts") == [{"source": None}, {"repair": True}]
-
-    odd = {key: {"time": 1e300, "done": [], "a": None, "number": {}} for key in status} | {"summary": "odd values"}
-    client.ask("shop", "set", post={"status": odd, "tables": [None, {"table": {}}], "check": {"tables": 1}})
-    person.page.reload()
-    person.sees("odd values", "Lag*unknown", "Rows copied")
-    person.opens("", "Slots in use")
-    job.cancel()
-    job.wait()
-    job.delete()
+    for job_type, text in {
+        "throws": "The panel for throws jobs has failed: Error: on purpose",
+        "invalid": "The panel for invalid jobs has failed: SyntaxError",
+        "good": "Panel of good",
+    }.items():
+        cluster.client().run_job(job_type, id=job_type)
+        person.opens(f"jobs/{job_type}", text, "Members")
 
 
 def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, tmp_path: Path):

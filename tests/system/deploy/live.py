@@ -287,7 +287,7 @@ def reinstall_with_the_old_data(cluster: Cluster) -> None:
     cluster.finished("before", 2)
     shutil.copy(SAVED_TOKEN, MARKS / "token")
     _stop(cluster)
-    cluster.deploy("3m3e_with_tls.yaml")
+    cluster.deploy("3m3e.yaml")
     cluster.finished("before", 2)
     cluster.submit("again", 30)
     cluster.finished("again", 30)

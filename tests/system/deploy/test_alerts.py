@@ -149,7 +149,9 @@ def test_the_queries_of_the_dashboard_are_valid(tmp_path: Path):
 
 def test_the_job_type_has_the_metrics_that_alerts_and_panels_use():
     texts = "".join(file.read_text() for file in MONITORING.iterdir())
-    code = "".join(file.read_text() for file in (REPOSITORY / "tiflow/job_types/replicate").glob("*.py"))
+    code = "".join(
+        file.read_text() for file in (REPOSITORY / "packages/replicate/src/tiflow_replicate").rglob("*.py")
+    )
     used = {name.removesuffix("_total") for name in re.findall(r"tiflow_job_(replicate_\w+)", texts)}
 
     assert used

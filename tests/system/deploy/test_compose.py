@@ -11,7 +11,7 @@ from tests.system.deploy.tools import ENGINE, run, tool
 from tiflow.cli.main import main
 
 COMPOSE = ENGINE / "docker-compose"
-CLUSTERS = {"1m1e": (1, 1), "1m3e": (1, 3), "3m1e": (3, 1), "3m3e": (3, 3), "3m3e_with_tls": (3, 3)}
+CLUSTERS = {"1m1e": (1, 1), "1m3e": (1, 3), "3m1e": (3, 1), "3m3e": (3, 3)}
 
 
 def mounts(service: dict[str, Any]) -> dict[str, str]:

@@ -81,9 +81,15 @@ def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_
     assert job.wait(timeout_s=20).state == "Canceled"
 
 
-def test_workers_that_end_with_their_job_master_are_no_failures(cluster: Cluster, tmp_path: Path):
-    (tmp_path / "in").mkdir()
-    job = cluster.client().run_job("cvs", {"source": f"{tmp_path}/in", "target": f"{tmp_path}/out"})
+def test_workers_ask_each_other_across_executors_and_end_with_their_job_master(new_cluster: NewCluster):
+    job_types = {"job-types": {"relay": "tests.support.work.relay:Relay"}}
+    cluster = new_cluster(masters=1, executors=0, slots=2, executor_config=job_types)
+    cluster.add_executor("e1", labels={"zone": "a"})
+    cluster.add_executor("e2", labels={"zone": "b"})
+    cluster.wait_executors(2)
 
-    for ordered in (True, False):
-        assert [result.group for result in job.results(ordered=ordered)] == ["master"]
+    job = cluster.client().run_job("relay")
+
+    for ordered in (True, False):  # the server is stopped with the job master, which is not a failure
+        results = {result.group: result.value for result in job.results(ordered=ordered)}
+        assert results == {"master": {"is_correct": True, "server": "e1"}, "client": True}

@@ -5,9 +5,9 @@ import os
 from pathlib import Path
 
 from prefect import allow_failure, flow, get_run_logger, runtime, task
+from prefect_runner import TiflowTaskRunner
 
 import tiflow
-from tiflow.prefect import TiflowTaskRunner
 
 
 @task

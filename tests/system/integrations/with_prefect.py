@@ -1,7 +1,8 @@
-"""`TiflowTaskRunner` with a real Prefect server."""
+"""examples/prefect_runner.py with a real Prefect server."""
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,14 +10,17 @@ from pathlib import Path
 import httpx
 
 import tiflow
-from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 
 
 def test_a_flow_runs_on_the_cluster_and_prefect_knows_its_tasks(
     master_addrs: str, prefect_settings: dict[str, str], tmp_path: Path
 ):
+    shutil.copy(REPOSITORY / "examples/prefect_runner.py", tmp_path)
+    shutil.copy(Path(__file__).with_name("flows.py"), tmp_path)
+
     output = subprocess.check_output(
-        [sys.executable, Path(__file__).with_name("flows.py")],
+        [sys.executable, "flows.py"],
         cwd=tmp_path,
         env=os.environ | prefect_settings | {"TIFLOW_MASTER_ADDRS": master_addrs},
         timeout=120 * SLOWDOWN,

@@ -31,6 +31,7 @@ from tiflow import __version__ as VERSION
 
 NAME: Final = f"tiflow-{VERSION}"
 CLIENT_WHEEL: Final = f"tiflow_client-{VERSION}-py3-none-any.whl"
+REPLICATE_WHEEL: Final = f"tiflow_replicate-{VERSION}-py3-none-any.whl"
 IMAGE: Final = f"tiflow:{VERSION}"
 EMPTY: Final = "empty:test"  #: an image with Debian and Python, and nothing else
 HOST: Final = "192.0.2.1"  #: address of the registry in the namespace; helm 3 uses no TLS with 127.0.0.1
@@ -115,7 +116,7 @@ def only_the_signed_files_are_accepted(site: Site) -> None:
         assert code != 0, output
         assert words in output, output
 
-    for name in (NAME, "tiflow_client"):
+    for name in (NAME, "tiflow_client", "tiflow_replicate"):
         (unsigned := download / f"{name}-1-py3-none-any.whl").touch()
         refused(unsigned.name)
         unsigned.unlink()
@@ -143,7 +144,11 @@ with checked_out({VERSION!r}, "tiflow") as release:
     shutil.move(release.out, {str(again)!r})
 """
     run(sys.executable, "-c", script, cwd=site.checkout)
-    for name in (CLIENT_WHEEL, *(NAME + end for end in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar"))):
+    for name in (
+        CLIENT_WHEEL,
+        REPLICATE_WHEEL,
+        *(NAME + end for end in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar")),
+    ):
         assert sha256(again / name) == sha256(site.dist / name), name
 
 
@@ -190,7 +195,7 @@ def bundles_have_the_wheels_for_each_python(site: Site) -> None:
                     "--find-links",
                     bundle / "wheels",
                 ),
-                *("--requirement", bundle / "requirements.lock", "tiflow"),
+                *("--requirement", bundle / "requirements.lock", "tiflow", "tiflow-replicate"),
             )
 
 

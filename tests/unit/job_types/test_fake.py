@@ -281,7 +281,7 @@ def test_counts_are_exact_whatever_fails(data: st.DataObject, seed: int):
 @pytest.mark.parametrize(
     ("config", "text"),
     [
-        ({"workercount": 4}, "config: unknown key workercount = 4; did you mean worker-count?"),
+        ({"workercount": 4}, "unknown key workercount = 4; did you mean worker-count?"),
         ({"worker-count": "4"}, 'worker-count = "4": must be a whole number'),
         ({"worker-count": 0}, "worker-count = 0: "),
         ({"worker-count": 1_001}, "worker-count = 1001: "),

@@ -137,8 +137,8 @@ def restart(job_id: str, member: str) -> None:
 
     \b
     Examples:
-      tiflow job restart replicate
-      tiflow job restart replicate worker-3
+      tiflow job restart mirror
+      tiflow job restart mirror worker-3
     """
     info = connect().restart(job_id, member)
     if not print_data(info):

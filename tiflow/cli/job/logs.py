@@ -72,7 +72,7 @@ def logs(
       tiflow job logs nightly --failed --tail 5
       tiflow job logs nightly --all -f --timestamps
       tiflow job logs nightly --task convert/3 --previous --stderr
-      tiflow job logs replicate --task worker-0 --since 10m
+      tiflow job logs mirror --task worker-0 --since 10m
     """
     from tiflow.cli.job.log_printer import LogPrinter
 

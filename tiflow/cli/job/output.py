@@ -72,7 +72,7 @@ def checkpoints(job_id: str, prefix: str) -> None:
     """List the checkpoints of a long-running job, without their values.
 
     \b
-    Example: tiflow job checkpoints replicate
+    Example: tiflow job checkpoints mirror
     """
     found = tuple(one.info for one in connect().checkpoints(job_id).list(prefix))
     if not print_data(found, (one.key for one in found)):
@@ -90,7 +90,7 @@ def ask(job_id: str, path: str) -> int:
     Use the REST API for other methods.
 
     \b
-    Example: tiflow job ask replicate progress
+    Example: tiflow job ask mirror progress
     """
     reply = connect().ask(job_id, path)
     if not (given().format in ("json", "jsonl", "yaml") and print_data(reply)):

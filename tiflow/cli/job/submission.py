@@ -109,7 +109,7 @@ def submit(
     \b
     Examples:
       tiflow job submit examples/command.toml --id nightly --set priority=80
-      tiflow job submit replicate.toml --id replicate-2 --from replicate
+      tiflow job submit mirror.toml --id mirror-2 --from mirror
     """
     from msgspec.structs import replace
 
@@ -161,7 +161,7 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     and replaces workers as needed. The keys path, attempts, backoff, timeout, grace and [limits] may change, too.
 
     \b
-    Example: tiflow job update replicate replicate.toml
+    Example: tiflow job update mirror mirror.toml
     """
     from tiflow.client.options import in_project
 

@@ -2,13 +2,12 @@
 
 from typing import Annotated, Any
 
-import msgspec
 from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.framework import parse_config
 from tiflow.framework.port import WORKERS_MAX
 from tiflow.job_types.fake.protocol import KEY
-from tiflow.toml import check_keys, type_error
 from tiflow.values import parse_address, parse_duration_ms, show
 
 HOUR_MS = 3_600_000
@@ -47,12 +46,9 @@ class FakeConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
     @classmethod
     def of(cls, config: dict[str, Any]) -> "FakeConfig":
         """Parse and check a configuration. Raises ValueError that names key, value and remedy."""
+        settings = parse_config(config, cls)
         try:
-            check_keys(config, cls, "config")
-            settings = msgspec.convert(config, cls)
             settings._check()
-        except msgspec.ValidationError as error:
-            raise ValueError(str(type_error(error, config, lambda at: at))) from None
         except InvalidArgument as error:
             raise ValueError(str(error)) from None
         return settings

@@ -22,7 +22,7 @@ import {
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
-import { Replication } from "./replicate.js";
+import { Panel } from "./panel.js";
 import { JobStatus, textOf } from "./status.js";
 import { RecentSteps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
@@ -179,7 +179,7 @@ function TaskSummary({ job, query, specs }) {
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
     ${hasMembers && html`<${JobStatus} job=${job} />`}
-    ${job.type === "replicate" && html`<${Replication} job=${job} />`}
+    <${Panel} job=${job} />
     <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}

@@ -1,0 +1,162 @@
+"""Reads ranges of rows. The server joins their literals into one text, so that Python need not touch each row."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from tiflow_replicate.binlog.events import Name, Row
+from tiflow_replicate.columns import Column, can_order, digest_sql, literal_sql, quote_name, quote_text
+from tiflow_replicate.database import Blocked, Database, quote_table, show_table
+from tiflow_replicate.rules import Destination
+from tiflow_replicate.state import Bounds, Table
+from tiflow_replicate.tables import Definition, Mapping, among, between, logs_cascades, read_definition
+
+#: between rows and between values. Literals have neither, because QUOTE escapes them
+_ROWS, _VALUES = "\0", "\x1a"
+_CUT = (1260, 1301)  #: warnings about a result that is too large
+
+
+class TooLarge(Exception):
+    """A range has more rows than one piece of work should have."""
+
+    def __init__(self, side: "Side", rows: int) -> None:
+        self.side, self.rows = side, rows
+
+
+class Side:
+    """A table in a source or in the target. Its methods take the names that the columns have in the target."""
+
+    def __init__(self, database: Database, name: Name, columns: dict[str, Column], only: str = "TRUE") -> None:
+        """`only` is a condition for the rows that count."""
+        self.database, self.name, self.columns = database, name, columns
+        self._from = f"FROM {quote_table(name)} WHERE {only} AND"
+
+    def between(self, key: Sequence[str], bounds: Bounds) -> str:
+        return between([self.columns[name].name for name in key], bounds.low, bounds.high)
+
+    def among(self, key: Sequence[str], keys: Sequence[Row]) -> list[str]:
+        return list(among([self.columns[name].name for name in key], keys))
+
+    def key_after(self, key: Sequence[str], bounds: Bounds, rows: int) -> Row | None:
+        """Return the bound after the first `rows` rows of a range; None: it has fewer."""
+        columns = [self.columns[name] for name in key]
+        values = [literal_sql(one) if can_order(one) else f"{quote_name(one.name)} + 0" for one in columns]
+        order = ", ".join(quote_name(one.name) for one in columns)
+        found = self.database.rows(
+            f"SELECT {_joined(values)} {self._from} {self.between(key, bounds)} ORDER BY {order} LIMIT {rows - 1}, 1"
+        )
+        return tuple(found[0][0].split(_VALUES)) if found else None
+
+    def literals(self, names: Sequence[str]) -> list[str]:
+        return [literal_sql(self.columns[name]) for name in names]
+
+    def digest(self, model: dict[str, Column]) -> str:
+        """Return an expression for the checksum of a row, as if its columns had the types of the model."""
+        return digest_sql(
+            [
+                replace(one, name=self.columns[name].name, charset=self.columns[name].charset)
+                for name, one in model.items()
+            ]
+        )
+
+    def checksum(self, model: dict[str, Column], condition: str) -> tuple[int, int]:
+        """Return the number of rows and the sum of their checksums."""
+        count, total = self.database.rows(f"SELECT COUNT(*), SUM({self.digest(model)}) {self._from} {condition}")[0]
+        return count, int(total or 0)
+
+    def listing(self, values: Sequence[str], condition: str) -> str:
+        """Return the values of these expressions for all rows, as a text for `rows_of`. Raises TooLarge."""
+        return self.concatenated([_listing(values)], condition)[1][0]
+
+    def concatenated(self, aggregates: Sequence[str], condition: str) -> tuple[int, list[str]]:
+        """Return the number of rows, and the results of GROUP_CONCAT expressions. Raises TooLarge."""
+        database = self.database
+        count, *found = database.rows(f"SELECT COUNT(*), {', '.join(aggregates)} {self._from} {condition}")[0]
+        if database.warnings:
+            reported, warnings = database.warnings, database.rows("SHOW WARNINGS")
+            if any(row[1] in _CUT for row in warnings) or (reported > len(warnings) and count > 1):
+                raise TooLarge(self, count)
+        return count, [one or "" for one in found]
+
+
+class Shard(Side):
+    """A table of a source, with its target. Raises Blocked if they do not match."""
+
+    def __init__(self, source: Database, table: Table, destination: Destination, target: Definition) -> None:
+        if (definition := read_definition(source, table.name)) is None:
+            raise Blocked(
+                f"{show_table(table.name)} cannot be read in the source. Unless it was dropped, grant SELECT.",
+                table=table.name,
+            )
+        self.table = table
+        self.mapping = mapping = Mapping(table.name, list(definition.columns), destination, target)
+        super().__init__(source, table.name, {new: definition.columns[old] for new, old in mapping.origins.items()})
+        self.key = source_key(definition, mapping)
+        #: changes if the order of the rows does
+        self.order = repr(
+            [(one.full_type, one.collation, one.name) for one in map(self.columns.get, self.key) if one]
+        )
+        #: the part of the key of the target that differs from row to row
+        self.identity = [name for name in mapping.key if name in mapping.origins]
+        foreign = source.rows(
+            "SELECT LOWER(COLUMN_NAME) FROM information_schema.KEY_COLUMN_USAGE WHERE TABLE_SCHEMA = %s AND "
+            "TABLE_NAME = %s AND REFERENCED_TABLE_NAME IS NOT NULL",
+            *table.name,
+        )
+        #: the columns that a cascade may change without an event in the binary log
+        self.silent = [n for n, old in mapping.origins.items() if (old,) in foreign and not logs_cascades(source)]
+
+    def read(self, condition: str, listed: Sequence[str]) -> tuple[int, str, str]:
+        """Return the number of rows, the rows for `Mapping.into`, and the `listing` of `listed`. Raises TooLarge."""
+        mapping = self.mapping
+        fixed = mapping.constants | mapping.blanks
+        values = [
+            quote_text(fixed[name]) if name in fixed else literal_sql(self.columns[name])
+            for name in (*mapping.written, *mapping.blanks)
+        ]
+        rows = "GROUP_CONCAT(" + ", ',', ".join(values) + " SEPARATOR '),(')"
+        count, (text, listing) = self.concatenated([rows, _listing(listed)], condition)
+        return count, f"({text})", listing
+
+    def count_invalid_enums(self, condition: str) -> int:
+        terms = [f"({quote_name(one.name)} + 0 <=> 0)" for one in self.columns.values() if one.type == "enum"]
+        return int(self.database.value(f"SELECT SUM({' + '.join(['0', *terms])}) {self._from} {condition}") or 0)
+
+    def in_target(self, keys: Sequence[Row]) -> list[str]:
+        """Return conditions for the rows of the target that have these values of `identity`."""
+        return [f"{self.only} AND {condition}" for condition in among(self.identity, keys)]
+
+    @property
+    def only(self) -> str:
+        """A condition for the rows of the target that can be from this table."""
+        return " AND ".join(f"{quote_name(name)} = {text}" for name, text in self.mapping.constants.items()) or "TRUE"
+
+
+def source_key(source: Definition, mapping: Mapping) -> list[str]:
+    """Return the index by which a table is divided into chunks, in the names of the target. Raises Blocked."""
+    names = {mapping.origins[name]: name for name in mapping.key if name in mapping.origins}
+    for key in source.row_keys():
+        if names.keys() >= set(key):
+            return [names[name] for name in key]
+    raise Blocked(
+        f"the key ({', '.join(mapping.key)}) of {show_table(mapping.target.name)} in the target does not identify "
+        f"the rows of {show_table(source.name)}. Give both tables the same primary key.",
+        table=source.name,
+    )
+
+
+def rows_of(listing: str) -> list[Row]:
+    return [tuple(row.split(_VALUES)) for row in listing.split(_ROWS)] if listing else []
+
+
+def missing_in(listing: str, other: str) -> list[Row]:
+    """Return the rows of a listing that the other one does not have."""
+    return [] if listing == other else rows_of(_ROWS.join(set(listing.split(_ROWS)) - set(other.split(_ROWS))))
+
+
+def _joined(values: Sequence[str]) -> str:
+    return "CONCAT(" + ", '\\Z', ".join(values) + ")"
+
+
+def _listing(values: Sequence[str]) -> str:
+    return "GROUP_CONCAT(" + ", '\\Z', ".join(values) + " SEPARATOR '\\0')"

@@ -1,0 +1,145 @@
+"""Takes chunks of tables from the state, one at a time, and copies or checks them.
+
+A chunk is locked, written and deleted in one transaction of the target. So a worker may die at any moment.
+"""
+
+import threading
+import time
+from contextlib import ExitStack
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow_replicate.chunks.checking import check_chunk
+from tiflow_replicate.chunks.copying import copy_chunk
+from tiflow_replicate.chunks.ranges import Shard, Side, TooLarge
+from tiflow_replicate.chunks.servers import Behind, Servers
+from tiflow_replicate.config import Config
+from tiflow_replicate.database import DISCONNECTED, Again, Blocked, SqlError, too_large
+from tiflow_replicate.problems import RETRY_S, Problem
+from tiflow_replicate.state import Bounds, Chunk, State, Table, as_json
+from tiflow_replicate.tables import show_key
+
+FIRST_ROWS, ROWS_MAX = 2_000, 20_000  #: of a chunk
+CHUNK_S = 0.25  #: how long the statements of a chunk should take: changes of its rows wait for them
+PIECES = 4  #: cut off the rest of a table at a time
+IDLE_S = 0.05
+SHOWN_S = 5.0  #: after the last failure of a table; another worker may have done its chunk since
+
+
+class ChunkWorker:
+    """Other threads may call `problems` and read `rows`."""
+
+    def __init__(self, config: Config, name: str, log: Any, stopping: threading.Event) -> None:
+        self._config, self._name, self._log, self._stopping = config, name, log, stopping
+        self.rows = 0  #: copied by this process
+        self._problem = Problem("", log)  #: with the connections
+        self._failed: dict[int, tuple[Problem, float]] = {}  #: by table: its problem, and when it is tried again
+        self._sizes: dict[tuple[int, str], int] = {}  #: by table and kind: the rows of the next chunks
+        self._races: dict[int, int] = {}  #: by chunk: how many it has lost
+
+    def problems(self) -> list[Problem]:
+        now_s = time.monotonic()
+        return [
+            self._problem,
+            *(problem for problem, due_s in list(self._failed.values()) if now_s < due_s + SHOWN_S),
+        ]
+
+    def run(self) -> None:
+        """Work until `stopping` is set."""
+        while not self._stopping.is_set():
+            try:
+                with ExitStack() as resources:
+                    servers = Servers(self._config, self._name, resources)
+                    while not self._stopping.is_set():
+                        has_worked = self._take_chunk(servers)
+                        self._problem.clear()
+                        if not has_worked:
+                            self._stopping.wait(IDLE_S)
+            except Again:
+                pass
+            except (Blocked, SqlError) as error:
+                self._stopping.wait(self._problem.note(error))
+
+    def _take_chunk(self, servers: Servers) -> bool:
+        """Work on a chunk. Return whether there was one."""
+        state, now_s = servers.state, time.monotonic()
+        chunk = table = None
+        try:
+            with state.transaction():
+                chunk = state.claim_chunk([id_ for id_, (_, due_s) in self._failed.items() if now_s < due_s])
+                if chunk is None:
+                    return False
+                table = next(iter(state.tables("id = %s", chunk.table_id)), None)
+                rows = 0 if table is None else self._work(servers, chunk, table)
+                state.run("DELETE FROM chunks WHERE id = %s", chunk.id)
+            self.rows += rows
+            self._races.pop(chunk.id, None)
+        except (Again, Blocked, SqlError) as error:
+            if chunk is None or table is None or (isinstance(error, SqlError) and error.code in DISCONNECTED):
+                raise
+            servers.forget_definitions()
+            if isinstance(error, Again) or (isinstance(error, SqlError) and error.is_temporary):
+                self._races[chunk.id] = self._races.get(chunk.id, 0) + (not isinstance(error, Behind))
+                self._stopping.wait(IDLE_S)
+                return True
+            if not servers.is_unchanged(table):  # the definitions may differ only until the follower has got there
+                return True
+            problem, due_s = self._failed.get(table.id, (None, 0.0))
+            problem = problem if problem and now_s < due_s + SHOWN_S else Problem(table.source, self._log)
+            self._failed[table.id] = problem, time.monotonic() + max(problem.note(error), RETRY_S)
+            raise Again from None  # new connections see what a user has changed, for example max_allowed_packet
+        return True
+
+    def _work(self, servers: Servers, chunk: Chunk, table: Table) -> int:
+        """Do a chunk, or replace it by smaller ones. Return the number of copied rows."""
+        state, sizes = servers.state, self._sizes
+        shard, kind = servers.shard(table), (table.id, chunk.kind)
+        if chunk.bounds.order not in ("", shard.order):
+            whole = "SELECT 1 FROM chunks WHERE table_id = %s AND kind = %s AND bounds = %s"
+            if not state.rows(whole, table.id, chunk.kind, as_json(Bounds())):
+                state.add_chunk(table.id, table.source, chunk.kind)
+            return 0
+        if not chunk.size or (self._races.get(chunk.id, 0) >= 3 and chunk.size > 1):
+            self._cut(
+                state,
+                chunk,
+                shard,
+                shard,
+                max(1, chunk.size // PIECES) if chunk.size else sizes.get(kind, FIRST_ROWS),
+            )
+            return 0
+        start_s = time.monotonic() - servers.waited_s
+        state.run("SAVEPOINT chunk")
+        try:
+            rows = (copy_chunk if chunk.kind == "copy" else check_chunk)(servers, shard, chunk)
+        except TooLarge as large:
+            if large.rows <= 1:
+                key = large.side.key_after(shard.key, chunk.bounds, 1)
+                raise too_large(table.name, show_key(shard.key, key) if key else "") from None
+            state.run("ROLLBACK TO chunk")
+            sizes[kind] = max(1, min(large.rows // PIECES, ROWS_MAX))
+            self._cut(state, chunk, shard, large.side, sizes[kind])
+            return 0
+        copied = rows if chunk.kind == "copy" else 0
+        # A schema change that the chunk may have seen is applied by now, and has raised the version.
+        if not state.rows(
+            "SELECT 1 FROM `tables` WHERE id = %s AND version = %s FOR UPDATE", table.id, table.version
+        ):
+            raise Again
+        state.run("UPDATE `tables` SET rows_copied = rows_copied + %s WHERE id = %s", copied, table.id)
+        fitting = int(rows * CHUNK_S / max(time.monotonic() - servers.waited_s - start_s, 1e-3))
+        sizes[kind] = max(1, min(ROWS_MAX, 4 * chunk.size, max(fitting, chunk.size // 2)))
+        return copied
+
+    def _cut(self, state: State, chunk: Chunk, shard: Shard, side: Side, rows: int) -> None:
+        """Add the first few pieces of a chunk with `rows` rows of `side` each, and the rest."""
+        table, rest = shard.table, replace(chunk.bounds, order=shard.order)
+        for _ in range(PIECES):
+            high = side.key_after(shard.key, rest, rows)
+            if high is None or high == rest.high:
+                state.add_chunk(table.id, table.source, chunk.kind, rows, rest)
+                return
+            state.add_chunk(table.id, table.source, chunk.kind, rows, replace(rest, high=high))
+            rest = replace(rest, low=high)
+        state.add_chunk(table.id, table.source, chunk.kind, 0, rest)

@@ -1,0 +1,150 @@
+"""What the rules of the configuration mean for one source: which tables, under which names, with which changes."""
+
+import fnmatch
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
+from typing import TypeVar
+
+from msgspec import Struct
+
+from tiflow_replicate.binlog.events import Name
+from tiflow_replicate.config import (
+    ROW_EVENTS,
+    SCHEMA_EVENTS,
+    Config,
+    ExpressionFilter,
+    Filter,
+    Route,
+    Source,
+    TablePattern,
+)
+
+SYSTEM_SCHEMAS = frozenset({"mysql", "sys", "information_schema", "performance_schema"})
+
+T = TypeVar("T")
+
+
+class Destination(Struct, frozen=True):
+    """Where the rows of a table go. Columns of the source are named in lower case."""
+
+    table: Name
+    renamed: dict[str, str] = {}
+    ignored: frozenset[str] = frozenset()
+    constants: dict[str, str] = {}  #: by column of the target: the text that all rows of this table get
+
+    def column(self, name: str) -> str | None:
+        """Return the name of a column of the source in the target; None: it is ignored."""
+        return None if name.lower() in self.ignored else self.renamed.get(name.lower(), name)
+
+
+class Rules:
+    """The rules for one source."""
+
+    def __init__(self, config: Config, source: Source) -> None:
+        def own(rules: Mapping[str, T], named: Callable[[Source], Collection[str]]) -> list[T]:
+            taken = {name for one in config.mysql_instances for name in named(one)}
+            return [rule for name, rule in rules.items() if name in named(source) or name not in taken]
+
+        self.source_id = source.source_id
+        self.lists = own(config.block_allow_list, lambda one: [one.block_allow_list])
+        self.routes = own(config.routes, lambda one: one.route_rules)
+        self._filters = own(config.filters, lambda one: one.filter_rules)
+        self.expression_filters = own(config.expression_filter, lambda one: one.expression_filters)
+        self._never = SYSTEM_SCHEMAS | {config.state_schema.lower()}
+        self._flags = 0 if config.case_sensitive else re.IGNORECASE
+
+    def matches(self, pattern: str, name: str) -> bool:
+        """Whether a name matches a pattern with `*`, `?` and `[…]`, or a regular expression after a `~`."""
+        return _compile(pattern, self._flags)(name) is not None
+
+    def wants_schema(self, schema: str) -> bool:
+        allowed = [pattern for one in self.lists for pattern in one.do_dbs]
+        blocked = [pattern for one in self.lists for pattern in one.ignore_dbs]
+        found = any(self.matches(pattern, schema) for pattern in allowed or blocked)
+        return schema.lower() not in self._never and found == bool(allowed)
+
+    def wants(self, table: Name) -> bool:
+        """Whether a table is to be replicated. As in DM, what is allowed by name is not blocked."""
+
+        def listed(patterns: Sequence[TablePattern]) -> bool:
+            return any(
+                self.matches(one.db_name, table[0]) and self.matches(one.tbl_name, table[1]) for one in patterns
+            )
+
+        if allowed := [pattern for one in self.lists for pattern in one.do_tables]:
+            return self.wants_schema(table[0]) and listed(allowed)
+        return self.wants_schema(table[0]) and not any(listed(one.ignore_tables) for one in self.lists)
+
+    def target_schema(self, schema: str) -> str | None:
+        """Return the schema that stands for a whole schema of the source; None: only its tables have routes."""
+        routes = [one for one in self.routes if one.target_schema and self.matches(one.schema_pattern, schema)]
+        whole = [one.target_schema for one in routes if one.table_pattern in ("", "*")]
+        return whole[0] if whole else None if routes else schema
+
+    def destination(self, table: Name) -> Destination:
+        """Combine all routes of a table. Those with a table pattern take precedence, then the earlier ones."""
+        routes = sorted(
+            (one for one in self.routes if self.covers(one, table)), key=lambda one: not one.table_pattern
+        )
+        schema = next((one.target_schema for one in routes if one.target_schema), table[0])
+        name = next((one.target_table for one in routes if one.target_table), table[1])
+        return Destination(
+            table=(schema, name),
+            renamed={old.lower(): new for one in reversed(routes) for old, new in one.rename_columns.items()},
+            ignored=frozenset(column.lower() for one in routes for column in one.ignore_columns),
+            constants={
+                extract.target_column: _groups(extract.regexp, text)
+                for one in reversed(routes)
+                for extract, text in (
+                    (one.extract_source, self.source_id),
+                    (one.extract_schema, table[0]),
+                    (one.extract_table, table[1]),
+                )
+                if extract is not None
+            },
+        )
+
+    def skips(self, table: Name, event: str, sql: str = "") -> bool:
+        """Whether the filters skip a kind of change. The name of the table is "" for a change of a schema."""
+
+        def hits(rule: Filter) -> bool:
+            names = {event, "all", "all dml" if event in ROW_EVENTS else "all ddl" * (event in SCHEMA_EVENTS)}
+            found = sql and any(re.search(pattern, sql, re.IGNORECASE) for pattern in rule.sql_pattern)
+            return bool(found) or not names.isdisjoint(rule.events)
+
+        rules = [one for one in self._filters if self.covers(one, table)]
+        allowing = [one for one in rules if one.action == "Do"]
+        return any(hits(one) for one in rules if one.action == "Ignore") or (
+            bool(allowing) and not any(map(hits, allowing))
+        )
+
+    def expressions(self, table: Name) -> list[ExpressionFilter]:
+        return [
+            one
+            for one in self.expression_filters
+            if self.matches(one.schema, table[0]) and self.matches(one.table, table[1])
+        ]
+
+    def skips_rows(self, table: Name) -> bool:
+        """Whether changes of rows may be skipped, so that the target is meant to differ from the source."""
+        return bool(self.expressions(table)) or any(self.skips(table, event) for event in ROW_EVENTS)
+
+    def keeps_rows(self, table: Name) -> bool:
+        """Whether the target keeps the rows of a table that is dropped or truncated."""
+        return any(self.skips(table, event) for event in ("truncate table", "drop table", "drop database"))
+
+    def covers(self, rule: Route | Filter, table: Name) -> bool:
+        return self.matches(rule.schema_pattern, table[0]) and self.matches(rule.table_pattern or "*", table[1])
+
+
+@lru_cache(maxsize=1024)
+def _compile(pattern: str, flags: int) -> Callable[[str], re.Match[str] | None]:
+    if pattern.startswith("~"):
+        return re.compile(pattern[1:], flags).search
+    return re.compile(fnmatch.translate(pattern), flags).match
+
+
+def _groups(expression: str, text: str) -> str:
+    found = re.search(expression, text)
+    return "" if found is None else "".join(found.groups("")) if found.groups() else found[0]

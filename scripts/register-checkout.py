@@ -1,0 +1,33 @@
+"""Makes the distributions of this checkout usable in the environment that runs this script.
+
+It adds their directories to `sys.path` and registers their entry points. `pip install -e` would do the same, but
+needs hatchling, which is otherwise only needed to build a wheel.
+"""
+
+import sysconfig
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+SITE = Path(sysconfig.get_path("purelib"))
+
+
+def register(directory: Path, sources: Path) -> None:
+    project = tomllib.loads((directory / "pyproject.toml").read_text())["project"]
+    name = f"{project['name']}-checkout"
+    (SITE / f"{name}.pth").write_text(f"{sources}\n")
+
+    info = SITE / f"{name.replace('-', '_')}-0.dist-info"
+    info.mkdir(exist_ok=True)
+    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: 0\nSummary: {project['description']}\n"
+    (info / "METADATA").write_text(metadata)
+    lines = []
+    for group, entries in project["entry-points"].items():
+        lines.append(f"[{group}]\n")
+        lines += [f"{key} = {value}\n" for key, value in entries.items()]
+    (info / "entry_points.txt").write_text("".join(lines))
+
+
+register(ROOT, ROOT)
+for pyproject in ROOT.glob("packages/*/pyproject.toml"):
+    register(pyproject.parent, pyproject.parent / "src")
