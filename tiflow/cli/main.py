@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow import __version__
+from tiflow.base.entry_points import find_entry_points
 from tiflow.cli.command import CommandGroup, LazyGroup
 from tiflow.cli.output import BROKEN_PIPE, echo, print_error
-from tiflow.entry_points import find_entry_points
 from tiflow.errors import FailedPrecondition, TiflowError
 
 if TYPE_CHECKING:

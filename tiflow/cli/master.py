@@ -2,9 +2,9 @@
 
 import click
 
+from tiflow.base.startup import importing
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import print_data, print_table
-from tiflow.startup import importing
 
 
 @command(local=True)
@@ -73,16 +73,15 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
     """
     only_on_linux()
     from tiflow.config.master import load_master
-    from tiflow.config.timings import timings
 
     settings = load_master(config, **overrides)
     if print_timings:
-        rows = timings(settings)
+        rows = settings.timings().table()
         if not print_data([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows]):
             print_table(("TIMING", "MS", "MEANING"), rows)
         return 0
-    from tiflow import log  # noqa: F401  first
-    from tiflow.eventloop import prepare_grpc
+    from tiflow.daemon import log  # noqa: F401  first
+    from tiflow.daemon.eventloop import prepare_grpc
 
     prepare_grpc()
     with importing():

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.toml import suggest, type_error
+from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
-from tiflow.toml import suggest, type_error
-from tiflow.values import show
 
 S = TypeVar("S", bound=Struct)
 

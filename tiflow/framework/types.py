@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
-from tiflow.entry_points import find_entry_points
+from tiflow.base.entry_points import find_entry_points
 from tiflow.errors import InvalidArgument
 from tiflow.framework.member import JobMaster, Member
 from tiflow.spec.field_errors import InvalidField

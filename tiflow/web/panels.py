@@ -10,7 +10,7 @@ from pathlib import Path
 
 import structlog
 
-from tiflow.entry_points import find_entry_points
+from tiflow.base.entry_points import find_entry_points
 
 GROUP = "tiflow.panels"
 PANEL_BYTES_MAX = 64 << 10

@@ -26,25 +26,25 @@ from tests.support.ports import free_port
 from tests.system.security import in_a_box, machine
 from tests.unit.exec.conftest import Executor, alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
-from tiflow.exec import capacity
-from tiflow.exec.sandbox import linux
+from tiflow.exec.linux import capacity, syscalls
 from tiflow.exec.sandbox.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.spec.model import Command, Limits
 
-pytestmark = pytest.mark.skipif(not linux.capabilities() >> linux.CAP_SYS_ADMIN & 1, reason="needs root")
+pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
 
 WAIT_S = 30 * SLOWDOWN
 START = """
-import json, sys, msgspec
+import json, sys
 from tests.system.security import machine
 from tiflow.config.executor import ExecutorConfig
+from tiflow.config.settings import convert_settings
 from tiflow.errors import TiflowError
 from tiflow.exec.main import run
 machine.enter(sys.argv[2], **json.loads(sys.argv[3]))
 try:
-    sys.exit(run(msgspec.json.decode(open(sys.argv[1]).read(), type=ExecutorConfig), sys.argv[1]))
+    sys.exit(run(convert_settings(json.load(open(sys.argv[1])), ExecutorConfig), sys.argv[1]))
 except TiflowError as error:
     sys.exit(str(error))
 """

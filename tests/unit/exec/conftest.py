@@ -22,7 +22,7 @@ from tests.support.hanging import HangingShare, hanging_share
 from tests.support.leftovers import remove_cgroup
 from tests.support.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, eventually
-from tiflow.exec.boxes import Boxes
+from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.sandbox.policy import Policy
 
 #: for tests in which one task times out, while others must have enough time
@@ -30,12 +30,13 @@ TASK_TIMEOUT_MS = int(1_000 * SLOWDOWN)
 TIMED_OUT = f"timed out after {TASK_TIMEOUT_MS / 1_000:g} s"
 
 _START = """
-import sys, msgspec
+import json, sys
 from tiflow.config.executor import ExecutorConfig
+from tiflow.config.settings import convert_settings
 from tiflow.errors import TiflowError
 from tiflow.exec.main import run
 try:
-    sys.exit(run(msgspec.json.decode(sys.argv[1], type=ExecutorConfig)))
+    sys.exit(run(convert_settings(json.loads(sys.argv[1]), ExecutorConfig)))
 except TiflowError as error:
     print(error.code, error, file=sys.stderr)
     sys.exit(error.exit_code)
@@ -47,8 +48,8 @@ import io, os, resource, shutil, signal, subprocess, sys, time
 def same(x): return x
 def scribble(garbage):  # into the memory that its worker shares with the agent
     import gc
-    from tiflow.exec import worker
-    (own,) = (one for one in gc.get_objects() if type(one) is worker.Worker)
+    from tiflow.exec.worker import main
+    (own,) = (one for one in gc.get_objects() if type(one) is main.Worker)
     for word, value in garbage: own._words[word] = value
     print("written"); sys.stdout.flush()
     own._sock.send(b".")

@@ -14,16 +14,16 @@ from msgspec.structs import replace
 from tests.unit.sched.simple_model import ReferenceModel
 from tests.unit.sched.support import START_MS
 from tiflow.errors import Internal, Rejected
-from tiflow.sched.admission import admit
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine, Reply
+from tiflow.sched.query.tasks import results
+from tiflow.sched.state.commands import (
     AnyCommand,
     Entry,
     TaskEvents,
     encode_entry,
 )
-from tiflow.sched.machine import Machine, Reply
-from tiflow.sched.model import Executor, Job, JobState, Placement
-from tiflow.sched.views import results
+from tiflow.sched.state.model import Executor, Job, JobState, Placement
 from tiflow.spec.model import (
     DEFAULT_RETRY,
     After,
@@ -96,7 +96,7 @@ def graphs(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
     specs = draw(st.lists(groups, min_size=1, max_size=3))
     graph = [replace(spec, name=f"g{i}") for i, spec in enumerate(specs)]
     if draw(st.booleans()):
-        ons = st.sampled_from([None, "success", "success", "completion", "failure"])
+        ons = st.sampled_from([None, "success", "success", "always", "failure"])
         for i, group in enumerate(graph):
             afters = [(other.name, draw(ons)) for other in graph[:i]]
             graph[i] = replace(group, after=tuple(After(name, on) for name, on in afters if on))

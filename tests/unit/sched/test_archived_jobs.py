@@ -11,18 +11,19 @@ from msgspec.structs import replace
 from tests.unit.golden.test_sched_log import HERE
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_prune import finished, prune_all
+from tiflow.base.ids import submission_token
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.ids import submission_token
-from tiflow.master.metadata import pack_archive
-from tiflow.master.schedules import schedule_info
-from tiflow.meta.history import unpack_archive
-from tiflow.sched import commands, unarchive
-from tiflow.sched.checkpoints import COPIED
-from tiflow.sched.model import MASTERS, ArchivedJob, ResultRow
-from tiflow.sched.prune import archive_of
-from tiflow.sched.snapshot import decode_state, encode_state
-from tiflow.sched.state import State
-from tiflow.sched.submissions import parse_token
+from tiflow.master.archive.rows import pack_archive
+from tiflow.master.views.schedules import schedule_info
+from tiflow.meta.queries import unpack_archive
+from tiflow.sched.apply import unarchive
+from tiflow.sched.apply.checkpoints import COPIED
+from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.apply.submissions import parse_token
+from tiflow.sched.state import commands
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import MASTERS, ArchivedJob, ResultRow
+from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 GROUPS = (GroupSpec("g", Command(("true",))),)
@@ -44,10 +45,9 @@ STEP = st.tuples(
 )
 
 
-@given(st.lists(STEP, max_size=12), st.sampled_from((3, 4)))
-def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]], format: int):
+@given(st.lists(STEP, max_size=12))
+def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]]):
     state, expected, stop = State(), {}, 0
-    state.format = format
     for kind, group, count in steps:
         if kind == "retry":
             state.results.drop_failed(1, "abcde")
@@ -62,7 +62,7 @@ def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]],
         state.results.drop(1, group) if kind == "drop" else state.results.write(changes)
         expected = {key: row for key, row in (expected | changes).items() if row}
     restored, rows = decode_state(b"".join(encode_state(state))), [(key[1], row) for key, row in expected.items()]
-    assert format < 4 or list(encode_state(restored)) == list(encode_state(state))
+    assert list(encode_state(restored)) == list(encode_state(state))
     for table in (state.results, restored.results, state.results.copy_of(1, "abcde")):
         assert (dict(table), len(table), table.blocks_of) == (expected, len(expected), restored.results.blocks_of)
         assert list(table.between(1, 7, 130)) == [row for row in rows if 7 <= row[0] < 130]

@@ -9,7 +9,11 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, Cluster
 from tiflow.errors import InvalidArgument
-from tiflow.sched.commands import (
+from tiflow.sched.apply.dependencies import why_not
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.tasks import progress, task_state, tasks
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     ExpireExecutor,
@@ -20,11 +24,7 @@ from tiflow.sched.commands import (
     SetFormat,
     SubmitJob,
 )
-from tiflow.sched.dependencies import why_not
-from tiflow.sched.explain import explain
-from tiflow.sched.model import Executor, Job, JobState, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.views import progress, task_state, tasks
+from tiflow.sched.state.model import Executor, Job, JobState, TaskState
 from tiflow.spec.model import AFTER_PER_JOB_MAX, After, Command, GroupSpec, JobSpec, RetryPolicy
 from tiflow.spec.validate import check_job
 
@@ -39,7 +39,7 @@ def cluster() -> Cluster:
 def spec(*after: tuple[str, *tuple[str, ...]], count: int = 1, **limits: Any) -> JobSpec:
     """Return a spec. `("b", "a", "c?")`: group b comes after a (on success) and c (on completion).
     `"a!"`: on failure."""
-    ons = {"?": "completion", "!": "failure"}
+    ons = {"?": "always", "!": "failure"}
     groups = tuple(
         GroupSpec(
             name,
@@ -134,11 +134,11 @@ def test_the_explanation_names_the_groups_that_a_group_waits_for(cluster):
     job = submit(cluster, ("a",), ("b",), ("c", "a", "b?"), count=2)
     executor = cluster.register(slots=2)
 
-    assert reasons(cluster, job) == ["", "", "after a, b (completion)"]
+    assert reasons(cluster, job) == ["", "", "after a, b (always)"]
     assert run(cluster, executor, room=2) == ["a"]
 
     assert progress(cluster.state, cluster.state.jobs[job.id]).waiting == 4
-    assert reasons(cluster, job) == ["", "after b (completion)"]
+    assert reasons(cluster, job) == ["", "after b (always)"]
 
 
 def test_a_group_is_skipped_if_a_group_that_had_to_succeed_did_not_and_so_are_its_successors(cluster):

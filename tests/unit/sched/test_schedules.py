@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.commands import (
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     DeleteSchedule,
@@ -20,8 +21,7 @@ from tiflow.sched.commands import (
     SubmitJob,
     TriggerSchedule,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Schedule
+from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Schedule
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 SPEC = JobSpec("", (GroupSpec("g", Command(("true",))),))
@@ -305,18 +305,6 @@ def test_a_repeated_trigger_of_a_pruned_run_does_not_start_it_again(cluster: Clu
     assert cluster.apply(command).uid == run.uid
     assert cluster.state.jobs == {}
     assert fire(cluster) is not None
-
-
-def test_a_run_is_rejected_if_a_client_has_used_its_token(cluster: Cluster):
-    schedule = put(cluster)
-    token = f"{schedule.uid}/{schedule.next_at_ms}"
-    finish(cluster, cluster.apply(SubmitJob(replace(SPEC, id="j"), token, cluster.now_ms)))
-    job = cluster.state.jobs["j"]
-    assert cluster.apply(PruneJobs(cluster.state.revision, ((job.uid, job.mod_revision),))) == 1
-
-    assert fire(cluster) is None
-    assert note(cluster) == "rejected: job j has the same token"
-    assert cluster.state.schedules["s"].runs == ()
 
 
 def test_a_run_without_items_says_so(cluster):

@@ -9,17 +9,17 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
+from tiflow.base.clock import proven_offset_ms
+from tiflow.base.values import address_host, address_port, format_address, is_local_address
 from tiflow.client.doctor.machine import Machine
-from tiflow.clock import proven_offset_ms
 from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.host import host_info
 from tiflow.rpc.status import is_unknown_method
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo
-from tiflow.values import is_loopback
 
 CONTACT_S = 3.0  #: time limit for a master's own status
 ANSWER_S = 5.0  #: the same for questions that it passes on
@@ -183,10 +183,11 @@ def _try_ports(facts: Facts) -> None:
     ports = {("executor", one.name): one.address for one in facts.executor_hosts if not one.error}
     ports = dict(list(ports.items())[:: len(ports) // (EXECUTOR_PORTS_MAX + 1) + 1])
     for master in facts.masters:
-        if master.http_address:  # the address on which it listens, so the host may be 0.0.0.0
-            host, port = master.address.rpartition(":")[0], master.http_address.rpartition(":")[2]
-            if not is_loopback(master.http_address.rpartition(":")[0].strip("[]")) or is_loopback(host.strip("[]")):
-                ports["master", master.name] = f"{host}:{port}"
+        if not master.http_address:
+            continue
+        if is_local_address(master.address) or not is_local_address(master.http_address):
+            host = address_host(master.address)  # the host on which the HTTP server listens may be 0.0.0.0
+            ports["master", master.name] = format_address(host, address_port(master.http_address))
     errors = at_once({key: partial(_connect, address) for key, address in ports.items()}, 2 * PORT_S)
     for kind, name in ports:
         found = facts.http_ports if kind == "master" else facts.executor_ports
@@ -194,9 +195,8 @@ def _try_ports(facts: Facts) -> None:
 
 
 def _connect(address: str) -> str:
-    host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), PORT_S).close()
+        socket.create_connection((address_host(address), address_port(address)), PORT_S).close()
     except (OSError, ValueError) as error:
         return (getattr(error, "strerror", "") or str(error)).lower()
     return ""

@@ -1,0 +1,172 @@
+"""Parses and formats durations, sizes and addresses. Errors name the key, the value and the remedy."""
+
+import ipaddress
+import json
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any
+
+from tiflow.errors import InvalidArgument
+
+DEFAULT_ADDRESS = "127.0.0.1:10240"  #: of a master
+OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
+_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+
+
+def parse_duration_ms(text: str, key: str, minimum_ms: int = 1, maximum_ms: int = 86_400_000) -> int:
+    """Parse a duration such as `500ms`, `5s`, `1.5m`, `2h` or `7d` into milliseconds."""
+    match = re.fullmatch(r"(\d{1,12}(?:\.\d{1,6})?)\s*(ms|s|m|h|d)", text.strip()) if isinstance(text, str) else None
+    if match is None:
+        raise InvalidArgument(
+            f'{key} = {show(text)}: is not a duration; write a number and a unit, for example "500ms" or "5s"'
+        )
+    duration_ms = round(float(match[1]) * _UNITS_MS[match[2]])
+    if not minimum_ms <= duration_ms <= maximum_ms:
+        raise InvalidArgument(
+            f"{key} = {show(text)}: must be between {show_duration(minimum_ms)} and {show_duration(maximum_ms)}"
+        )
+    return duration_ms
+
+
+_UNITS_BYTES = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
+
+
+def parse_bytes(text: str, key: str, minimum: int = 1, maximum: int = 1 << 50) -> int:
+    """Parse a size such as `512MiB`, `1.5GiB` or `4096` into bytes."""
+    match = re.fullmatch(r"(\d{1,16}(?:\.\d{1,6})?)\s*([KMGT]iB|B|)", text.strip()) if isinstance(text, str) else None
+    if match is None:
+        raise InvalidArgument(
+            f'{key} = {show(text)}: is not a size; write a number and a unit, for example "512MiB" or "2GiB"'
+        )
+    size = round(float(match[1]) * _UNITS_BYTES[match[2]])
+    if not minimum <= size <= maximum:
+        raise InvalidArgument(
+            f"{key} = {show(text)}: must be between {show_bytes(minimum)} and {show_bytes(maximum)}"
+        )
+    return size
+
+
+def show_bytes(size: int) -> str:
+    """Format a size exactly, in the largest unit that fits: `1536MiB`, `2GiB`, `1000B`."""
+    for unit in ("TiB", "GiB", "MiB", "KiB"):
+        if size and size % _UNITS_BYTES[unit] == 0:
+            return f"{size // _UNITS_BYTES[unit]}{unit}"
+    return f"{size}B"
+
+
+def show_offset(offset_ms: int) -> str:
+    """Return, for example, "3.2 s ahead of"."""
+    return f"{abs(offset_ms) / 1_000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'}"
+
+
+def show_duration(duration_ms: int) -> str:
+    """Format a duration exactly, in the largest unit that fits: `1500ms`, `5s`, `24h`."""
+    for unit in ("h", "m", "s"):
+        if duration_ms and duration_ms % _UNITS_MS[unit] == 0:
+            return f"{duration_ms // _UNITS_MS[unit]}{unit}"
+    return f"{duration_ms}ms"
+
+
+def parse_address(text: str, key: str) -> tuple[str, int]:
+    """Parse `host:port`, with an optional `http://` or `https://` prefix. IPv6 addresses need brackets."""
+    bare = re.sub(r"^https?://", "", text.strip(), flags=re.IGNORECASE).removesuffix("/")
+
+    def refuse(why: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"{key} = {show(text)}: {why}; write HOST:PORT, for example 127.0.0.1:10240 or [::1]:10240"
+        )
+
+    if not bare:
+        raise refuse("is empty")
+    if bare.startswith("["):
+        host, bracket, rest = bare[1:].partition("]")
+        if not bracket or not rest.startswith(":"):
+            raise refuse("has no port after the bracket")
+        port_text = rest[1:]
+        try:
+            ipaddress.IPv6Address(host)
+        except ValueError:
+            raise refuse(f"{show(host)} is not an IPv6 address") from None
+    else:
+        host, colon, port_text = bare.rpartition(":")
+        if not colon:
+            raise refuse("has no port")
+        if ":" in host:
+            raise refuse("has several colons; put an IPv6 address in brackets")
+        if not re.fullmatch(r"[A-Za-z0-9_]([A-Za-z0-9._-]{0,252}[A-Za-z0-9_])?\.?", host):
+            raise refuse(f"{show(host)} is not a host name" if host else "has no host")
+        if re.fullmatch(r"[0-9.]+", host):
+            try:
+                ipaddress.IPv4Address(host)
+            except ValueError:
+                raise refuse(f"{show(host)} is not an IPv4 address") from None
+    if not re.fullmatch(r"[0-9]{1,5}", port_text) or not 1 <= int(port_text) <= 65535:
+        raise refuse(f"the port {show(port_text)} is not a number between 1 and 65535")
+    return host, int(port_text)
+
+
+def address_host(address: str) -> str:
+    """Return the host of an address, without brackets. Unlike `parse_address`, this function checks nothing."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def address_port(address: str) -> int:
+    """Return the port of an address that has been checked before. Raises ValueError if there is no port."""
+    return int(address.rpartition(":")[2])
+
+
+@lru_cache  # clients ask for each call
+def is_local_address(address: str) -> bool:
+    """Whether an address can be reached only from this machine."""
+    return is_loopback(address_host(address))
+
+
+def format_address(host: str, port: int) -> str:
+    """Format an address so that `parse_address` can read it."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def parse_addresses(value: str | Iterable[str], key: str) -> tuple[str, ...]:
+    """Parse one or several comma-separated strings into normalized, distinct addresses."""
+    return tuple(dict.fromkeys(normal_address(text, key) for text in split_commas(value)))
+
+
+def parse_pairs(pairs: Iterable[str], key: str, example: str) -> dict[str, str]:
+    """Parse strings such as `["zone=eu", "disk=ssd"]` into a dict. Names and values are not checked."""
+    parsed = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals:
+            raise InvalidArgument(f"{key} = {show(pair)}: has no value; write NAME=VALUE, for example {example}")
+        parsed[name] = value
+    return parsed
+
+
+def is_loopback(host: str) -> bool:
+    """Whether the host can be reached only from this machine."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
+def is_wildcard(host: str) -> bool:
+    """Whether the host means "all interfaces", so clients cannot connect to it."""
+    return host in ("0.0.0.0", "::")
+
+
+def normal_address(text: str, key: str) -> str:
+    return format_address(*parse_address(text, key))
+
+
+def split_commas(value: str | Iterable[str]) -> list[str]:
+    texts = [value] if isinstance(value, str) else list(value)
+    return [part.strip() for text in texts for part in text.split(",") if part.strip()]
+
+
+def show(value: Any) -> str:
+    """Format a value as in a settings file, cut to 80 characters."""
+    value = value[:80] if isinstance(value, str) else value  # it may have megabytes
+    text = json.dumps(value, ensure_ascii=False, default=str).encode(errors="backslashreplace").decode()
+    return text if len(text) <= 80 else f"{text[:77]}..."

@@ -1,0 +1,72 @@
+"""The handshake between masters, and the reasons to refuse a peer."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from tiflow.raft.wire import raft_pb2 as pb
+
+#: newest supported version. Increase it for messages that peers must understand, not for fields that they may ignore,
+#: and keep supporting the version of the previous release
+PROTOCOL: Final = 1
+PROTOCOL_OLDEST: Final = 1
+
+
+class Greeting(Struct, frozen=True):
+    """The properties of a member that it announces in a Hello, the first message of each stream."""
+
+    cluster_id: str
+    name: str
+    members: tuple[str, ...]
+    fresh: bool
+    term: int
+    origin: str = ""
+    format: int = 1
+    process: pb.Process | None = None
+    acknowledged: dict[str, tuple[int, int]] = {}  #: see `Replication.acknowledged`
+
+    def hello(self, session: int, to: str = "") -> pb.Hello:
+        """Return the Hello of a stream. Of two streams between the same members, the higher `session` is kept."""
+        index, term = self.acknowledged.get(to, (0, 0))
+        return pb.Hello(
+            protocol=PROTOCOL,
+            protocol_oldest=PROTOCOL_OLDEST,
+            cluster_id=self.cluster_id,
+            name=self.name,
+            members=self.members,
+            fresh=self.fresh,
+            term=self.term,
+            session=session,
+            origin=self.origin,
+            format=self.format,
+            process=self.process,
+            acknowledged_index=index,
+            acknowledged_term=term,
+        )
+
+
+def refusal(own: Greeting, peer: pb.Hello) -> str | None:
+    """Return the reason to refuse the peer that sent the Hello `peer`, or None."""
+    oldest = peer.protocol_oldest or peer.protocol
+    if peer.protocol < PROTOCOL_OLDEST or oldest > PROTOCOL:
+        behind = peer.name if peer.protocol < PROTOCOL_OLDEST else own.name
+        return (
+            f"{peer.name} supports protocol {_version_range(oldest, peer.protocol)}, {own.name} supports "
+            f"{_version_range(PROTOCOL_OLDEST, PROTOCOL)}; upgrade {behind} through the releases in between"
+        )
+    if peer.cluster_id and own.cluster_id and peer.cluster_id != own.cluster_id:
+        return f"{peer.name} belongs to cluster {peer.cluster_id}, {own.name} to cluster {own.cluster_id}"
+    if peer.cluster_id and own.cluster_id and peer.origin != own.origin:
+        return (
+            f"{peer.name} and {own.name} were not restored from the same backup ({peer.origin or 'none'}, "
+            f"{own.origin or 'none'}); restore all members again from the same files"
+        )
+    if tuple(peer.members) != own.members:
+        return f"{peer.name} has the peers {', '.join(peer.members)}; {own.name} has {', '.join(own.members)}"
+    if peer.name == own.name:
+        return f"two members have the name {own.name}"
+    return None
+
+
+def _version_range(oldest: int, newest: int) -> str:
+    return str(newest) if oldest == newest else f"{oldest} to {newest}"

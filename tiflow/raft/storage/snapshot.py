@@ -1,0 +1,317 @@
+"""Snapshots of the state in a single file, written without blocking the event loop.
+
+    file = MAGIC | index u64 | term u64 | body | body length u64 | CRC u32 of everything before it
+
+The body consists of the slices that `StateMachine.snapshot()` yields. Each slice is encoded in the event loop and
+written in a thread, so heartbeats continue in between. A snapshot from the leader is received in chunks into a
+separate file, which replaces the current one after its checksum has been verified. There is no pickling and no fork.
+"""
+
+import contextlib
+import os
+import struct
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import BinaryIO, Final, Protocol, TypeVar
+
+from msgspec import Struct
+
+from tiflow.base.files import sync_directory
+from tiflow.errors import FailedPrecondition
+
+MAGIC: Final = b"TIFSNAP1"
+CHUNK_BYTES: Final = 256 << 10
+HEAD: Final = struct.Struct("<QQ")
+TAIL: Final = struct.Struct("<QI")
+_CRC_BYTES = 4
+_HEAD_BYTES = len(MAGIC) + HEAD.size
+_SYNC_EVERY_BYTES = 4 << 20  # sync regularly, so that the last sync is short
+
+T = TypeVar("T")
+
+
+class SnapshotDamaged(FailedPrecondition):
+    """The snapshot file is damaged."""
+
+
+class Runner(Protocol):
+    """Runs `work` in a thread, one after the other, then `done(result or exception)` in the event loop."""
+
+    def __call__(self, work: Callable[[], T], done: Callable[[T | BaseException], None]) -> None: ...
+
+
+class Snapshot(Struct, frozen=True):
+    index: int
+    term: int
+    body: bytes
+
+
+class Transfer(Struct):
+    """A snapshot transfer to one follower. The open file stays readable when a newer snapshot replaces it."""
+
+    file: BinaryIO
+    size: int
+    index: int
+    term: int
+    sent: int = 0
+    acknowledged: int = 0
+
+    @property
+    def finished(self) -> bool:
+        return self.sent == self.size
+
+
+def read_snapshot(path: Path) -> Snapshot:
+    """Read and verify a snapshot. Raises SnapshotDamaged, which names the file, and OSError."""
+    data = path.read_bytes()
+    if data[: len(MAGIC)] != MAGIC or len(data) < _HEAD_BYTES + TAIL.size:
+        raise SnapshotDamaged(f"{path}: not a snapshot of this version")
+    length, crc = TAIL.unpack_from(data, len(data) - TAIL.size)
+    if length != len(data) - _HEAD_BYTES - TAIL.size:
+        raise SnapshotDamaged(f"{path}: has {len(data)} bytes, which does not match a body of {length}")
+    if zlib.crc32(memoryview(data)[:-_CRC_BYTES]) != crc:
+        raise SnapshotDamaged(f"{path}: does not match its checksum")
+    index, term = HEAD.unpack_from(data, len(MAGIC))
+    return Snapshot(index, term, data[_HEAD_BYTES : -TAIL.size])
+
+
+def write_snapshot(path: Path, index: int, term: int, body: bytes, *, fsync: bool = True) -> None:
+    """Write a complete snapshot. Blocks until it is done. Raises OSError."""
+    save = _SnapshotWriter(path.with_suffix(".tmp"), index, term, iter(()), fsync=fsync)
+    save.write(body)
+    save.finish(path)
+
+
+class _SnapshotWriter:
+    """Writes a snapshot slice by slice. `write` and `finish` block, so they run in a thread."""
+
+    def __init__(self, path: Path, index: int, term: int, slices: Iterator[bytes], *, fsync: bool) -> None:
+        self.index = index
+        self.term = term
+        self.slices = slices
+        self.busy = False
+        self.path = path
+        self._fsync = fsync
+        self._file = path.open("wb")
+        self._crc = 0
+        self.length = 0
+        self._unsynced = 0
+        self._put(MAGIC + HEAD.pack(index, term))
+
+    def write(self, data: bytes) -> None:
+        self.length += len(data)
+        self._put(data)
+
+    def finish(self, final: Path) -> None:
+        self._put(TAIL.pack(self.length, 0)[:-_CRC_BYTES])
+        self._file.write(struct.pack("<I", self._crc))
+        self._file.flush()
+        if self._fsync:
+            os.fsync(self._file.fileno())
+        self._file.close()
+        self.path.rename(final)
+        if self._fsync:
+            sync_directory(final.parent)
+
+    def discard(self) -> None:
+        with contextlib.suppress(OSError):  # close() writes the buffered data
+            self._file.close()
+        self.path.unlink(missing_ok=True)
+
+    def _put(self, data: bytes) -> None:
+        self._file.write(data)
+        self._crc = zlib.crc32(data, self._crc)
+        self._unsynced += len(data)
+        if self._fsync and self._unsynced >= _SYNC_EVERY_BYTES:
+            self._file.flush()
+            os.fdatasync(self._file.fileno())
+            self._unsynced = 0
+
+
+class SnapshotStore:
+    """Manages the newest snapshot of a directory, the one being written, the transfers to followers, and the one
+    being received.
+
+    Call all methods in the event loop's thread; they use `run` for work that blocks.
+    """
+
+    def __init__(self, directory: Path, *, run: Runner, fsync: bool = True, chunk_bytes: int = CHUNK_BYTES) -> None:
+        self.index = 0  #: index of the last entry that the newest snapshot covers; 0: no snapshot
+        self.size = 0  #: of its body, in bytes
+        self.chunk_bytes = chunk_bytes
+        self._path = directory / "snapshot"
+        self._run = run
+        self._fsync = fsync
+        self._save: _SnapshotWriter | None = None
+        self._transfers: dict[str, Transfer] = {}
+        self._incoming: BinaryIO | None = None
+        self._received = 0
+        self._verifying: BinaryIO | None = None
+        for leftover in (self._saving_path, self._incoming_path):
+            leftover.unlink(missing_ok=True)
+
+    @property
+    def _saving_path(self) -> Path:
+        return self._path.with_suffix(".tmp")
+
+    @property
+    def _incoming_path(self) -> Path:
+        return self._path.with_suffix(".incoming")
+
+    def age_s(self) -> float | None:
+        """Return the age of the newest snapshot, or None if there is none."""
+        return max(0.0, time.time() - self._path.stat().st_mtime) if self.index else None
+
+    def load(self) -> Snapshot | None:
+        """Read the newest snapshot, or return None if there is none. Raises SnapshotDamaged."""
+        if not self._path.exists():
+            return None
+        snapshot = read_snapshot(self._path)
+        self.index, self.size = snapshot.index, len(snapshot.body)
+        return snapshot
+
+    # ---- taking a snapshot
+
+    @property
+    def saving(self) -> bool:
+        return self._save is not None
+
+    def begin(self, index: int, term: int, slices: Iterator[bytes]) -> None:
+        """Start to write a snapshot of the state after entry `index`. `step` continues it."""
+        assert self._save is None
+        self._save = _SnapshotWriter(self._saving_path, index, term, slices, fsync=self._fsync)
+
+    def step(
+        self, saved: Callable[[int], None], failed: Callable[[BaseException], None], wake: Callable[[], None]
+    ) -> None:
+        """Encode and write the next slice, unless the previous one is still being written. After the last slice,
+        `saved(index)` is called."""
+        save = self._save
+        if save is None or save.busy:
+            return
+        save.busy = True
+
+        def written(result: BaseException | None) -> None:
+            save.busy = False
+            if isinstance(result, BaseException):
+                failed(result)
+            wake()
+
+        def finished(result: BaseException | None) -> None:
+            if self._save is save:
+                self._save = None
+            if isinstance(result, BaseException):
+                save.discard()
+                failed(result)
+                return
+            self.index, self.size = max(self.index, save.index), save.length
+            saved(save.index)
+            wake()
+
+        part = next(save.slices, None)
+        if part is None:
+            self._run(lambda: save.finish(self._path), finished)
+        else:
+            self._run(lambda: save.write(part), written)
+
+    def abort(self) -> None:
+        """Abort the snapshot that is being written, and remove its file."""
+        if self._save is not None:
+            self._save.discard()
+        self._save = None
+
+    # ---- sending
+
+    def transfer(self, peer: str) -> Transfer | None:
+        """Return the transfer to `peer`, and start one if necessary. Return None if there is no snapshot."""
+        if peer not in self._transfers:
+            if not self.index:
+                return None
+            file = self._path.open("rb")
+            index, term = HEAD.unpack_from(file.read(_HEAD_BYTES), len(MAGIC))
+            file.seek(0)
+            self._transfers[peer] = Transfer(file, os.fstat(file.fileno()).st_size, index, term)
+        return self._transfers[peer]
+
+    def next_chunk(self, transfer: Transfer) -> tuple[int, bytes, bool]:
+        """Return the offset and the data of the next chunk, and whether it is the last one."""
+        offset = transfer.sent
+        data = transfer.file.read(self.chunk_bytes)
+        transfer.sent += len(data)
+        return offset, data, transfer.finished
+
+    def acknowledge(self, peer: str, offset: int) -> None:
+        """Note that `peer` has received the first `offset` bytes."""
+        if peer in self._transfers:
+            self._transfers[peer].acknowledged = max(self._transfers[peer].acknowledged, offset)
+
+    def cancel(self, peer: str) -> None:
+        transfer = self._transfers.pop(peer, None)
+        if transfer is not None:
+            transfer.file.close()
+
+    # ---- receiving
+
+    def receive(
+        self, offset: int, data: bytes, *, last: bool, verified: Callable[[Snapshot | BaseException], None]
+    ) -> int | None:
+        """Store a chunk and return the number of bytes received so far. Return None if a chunk is missing before this
+        one; then the sender must start over.
+
+        After the last chunk, `verified(snapshot or exception)` is called.
+        """
+        if self._verifying is not None:
+            return self._received
+        if offset == 0 and data:
+            self.discard_incoming()
+            self._incoming = self._incoming_path.open("wb")
+        if self._incoming is None or offset != self._received:
+            return None
+        self._incoming.write(data)
+        self._received += len(data)
+        if last:
+            file, self._incoming = self._incoming, None
+            self._verifying = file
+
+            def done(result: Snapshot | BaseException) -> None:
+                self._verifying = None
+                self._received = 0
+                verified(result)
+
+            self._run(lambda: self._verify(file), done)
+        return self._received
+
+    def discard_incoming(self) -> None:
+        """Discard the chunks received so far. The next transfer starts with its first chunk."""
+        if self._incoming is not None:
+            with contextlib.suppress(OSError):  # close() writes the buffered data
+                self._incoming.close()
+            self._incoming_path.unlink(missing_ok=True)
+        self._incoming = None
+        self._received = 0
+
+    def install(self, snapshot: Snapshot) -> None:
+        """Replace the newest snapshot with the received and verified one."""
+        assert snapshot.index > self.index
+        self._incoming_path.rename(self._path)
+        if self._fsync:
+            sync_directory(self._path.parent)
+        self.index, self.size = snapshot.index, len(snapshot.body)
+
+    def close(self) -> None:
+        """Close all files. No work passed to `run` may be pending."""
+        self.discard_incoming()
+        for peer in list(self._transfers):
+            self.cancel(peer)
+        if self._verifying is not None:
+            self._verifying.close()
+        self.abort()
+
+    def _verify(self, file: BinaryIO) -> Snapshot:
+        file.flush()
+        if self._fsync:
+            os.fsync(file.fileno())
+        file.close()
+        return read_snapshot(self._incoming_path)

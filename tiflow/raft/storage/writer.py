@@ -1,0 +1,126 @@
+"""The thread that writes the journal, so that a slow disk does not block the event loop."""
+
+import contextlib
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+from tiflow.daemon.metrics import Histogram
+from tiflow.raft.storage.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
+from tiflow.raft.storage.journal import JournalFile, Op
+
+#: time for which the event loop may block for a write; on a busy machine, a wakeup from the writer takes longer
+WAIT_S: Final = 0.002
+MEASURE_PAUSE_S: Final = 0.01  #: writes within this time share a measurement of the free space
+
+
+class JournalWriter:
+    """Writes batches to the journal in the order of `submit`, in a thread of its own. All waiting batches are written
+    at once.
+
+    The thread calls `on_durable(position)` after a write and `failed(error)` after an error; after an error it writes
+    nothing more. With a `guard`, a full disk is not an error: the thread waits for room.
+    """
+
+    def __init__(
+        self,
+        file: JournalFile,
+        on_durable: Callable[[int], None],
+        failed: Callable[[BaseException], None],
+        guard: DiskGuard | None = None,
+    ) -> None:
+        self._file = file
+        self._on_durable = on_durable
+        self._failed = failed
+        self._guard = guard
+        if guard is not None:
+            file.on_no_space = self._wait_for_space
+        self.quick = False  #: whether the last write took less than WAIT_S
+        self.write_seconds = Histogram()
+        self._measured_at = float("-inf")
+        self._position = 0  # of the last batch on disk
+        self._waiter: queue.SimpleQueue[None] | None = None  # wakes the event loop while `wait` blocks
+        self._lock = threading.Lock()  # protects `_position` and `_waiter`
+        self._stopping = threading.Event()
+        self._queue: queue.SimpleQueue[tuple[list[Op], int] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="raft-journal", daemon=True)
+        self._thread.start()
+
+    def submit(self, ops: list[Op], position: int) -> None:
+        self._queue.put((ops, position))
+
+    def wait(self, position: int) -> bool:
+        """Block for at most WAIT_S until `position` is on disk. Return whether it is; if so, `on_durable` may be
+        skipped for it."""
+        arrived: queue.SimpleQueue[None] = queue.SimpleQueue()
+        with self._lock:
+            if self._position >= position:
+                return True
+            self._waiter = arrived
+        with contextlib.suppress(queue.Empty):
+            arrived.get(timeout=WAIT_S)
+        with self._lock:
+            self._waiter = None
+            return self._position >= position
+
+    def stop(self) -> None:
+        """Write the waiting batches for which there is room, and end the thread."""
+        self._stopping.set()
+        self._queue.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        while (item := self._next_batch()) is not None:
+            ops, position = item
+            stopping = False
+            with contextlib.suppress(queue.Empty):
+                while True:
+                    more = self._queue.get_nowait()
+                    if more is None:
+                        stopping = True
+                        break
+                    ops, position = ops + more[0], more[1]
+            began = time.monotonic()
+            try:
+                self._measure_space(began)
+                self._file.write(ops)
+            except BaseException as error:  # noqa: BLE001  any error is fatal for the node
+                if not (self._stopping.is_set() and is_no_space(error)):
+                    self._failed(error)
+                return
+            took_s = time.monotonic() - began
+            self.quick = took_s < WAIT_S
+            self.write_seconds.observe(took_s)
+            self._report_durable(position)
+            if stopping:
+                return
+
+    def _measure_space(self, now: float) -> None:
+        if self._guard is not None and now >= self._measured_at + MEASURE_PAUSE_S:
+            self._measured_at = now
+            self._guard.measure()
+
+    def _report_durable(self, position: int) -> None:
+        with self._lock:
+            self._position = position
+            if self._waiter is not None:
+                self._waiter.put(None)
+                return
+        self._on_durable(position)
+
+    def _next_batch(self) -> tuple[list[Op], int] | None:
+        while True:
+            try:
+                return self._queue.get(timeout=None if self._guard is None else MEASURE_INTERVAL_S)
+            except queue.Empty:
+                assert self._guard is not None
+                with contextlib.suppress(OSError):  # the next write reports the error
+                    self._guard.measure()
+
+    def _wait_for_space(self, error: OSError) -> None:
+        assert self._guard is not None
+        self._guard.measure(full=True)
+        if self._stopping.wait(RETRY_S):
+            raise error

@@ -1,0 +1,86 @@
+"""The limits that `apply` uses. They are part of the replicated state, so that masters of releases with different
+limits still apply the log with the same result.
+
+The defaults apply at the start of a log, so they must not change once they are released. A later release changes a
+limit in `admission.LIMITS`, and its leader logs the new value (`SetLimits`).
+"""
+
+from tiflow.spec.record import Record
+
+
+class ClusterLimits(Record, frozen=True):
+    """The limits of a cluster. Lowering one does not affect existing records."""
+
+    jobs_max: int = 100_000
+    specs_bytes_max: int = 512 << 20  #: specs of all jobs, of groups that were added to them, and of schedules
+    submit_window_ms: int = 24 * 3_600_000  #: a submission with an older token is rejected
+    clock_slack_ms: int = 3_600_000  #: how far the clock of a client, which stamps tokens, may be ahead
+    deleted_max: int = 100_000  #: notes of deleted jobs; the oldest are dropped first
+    clients_max: int = 50_000  #: whose last submission is stored; the oldest are dropped first
+    archived_ids_max: int = 50_000  #: see `ArchivedJobs.uids`
+    projects_max: int = 1_000
+    schedules_max: int = 1_000
+    schedule_runs_max: int = 100  #: active runs per schedule
+
+    pool_groups_max: int = 1_000  #: groups of an open job at the same time, without dropped ones
+    pool_tasks_max: int = 10_000_000  #: tasks in these groups
+    pool_bytes_max: int = 64 << 20  #: size of the specs of these groups
+
+    executors_max: int = 10_000  #: alive at the same time
+    executors_dead_max: int = 10_000  #: remembered executors that are not alive; the oldest are dropped first
+    drains_max: int = 10_000
+    backlog_per_slot_max: int = 4_096  #: tasks placed on an executor beyond its slots, per slot
+    blocked_max: int = 100  #: blocked tasks per executor, beyond one per slot
+    placement_tasks_max: int = 512
+
+    #: a task that was lost on this many different executors fails, because it may be the cause of their crashes
+    lost_executors_max: int = 5
+    losses_max: int = 10  #: a task that was lost this often fails, even if always on the same executor
+    lost_reset_ms: int = 60_000  #: a member of a framework job that ran this long did not crash its executor
+    failures_free: int = 2  #: failures of an executor that do not exclude it, because hosts restart
+    failures_kept_ms: int = 600_000  #: time without a failure after which earlier ones are forgotten
+    failures_max: int = 10_000  #: executors whose failures are remembered; the oldest are dropped first
+    #: how long an executor gets no tasks after its first failure beyond `failures_free`; doubled by each further one
+    excluded_ms: int = 10_000
+    excluded_ms_max: int = 600_000
+    #: an executor has failed when tasks of this many jobs could not start on it, but succeeded elsewhere
+    unstarted_jobs: int = 3
+    unstarted_jobs_max: int = 10  #: newest such jobs that are remembered
+
+    error_chars_max: int = 1_000
+    errors_whole_max: int = 1_000  #: failed tasks per group whose errors are stored with `error_chars_max`
+    error_chars_later: int = 100  #: length of the errors of the others
+    rerun_rows_max: int = 2_000  #: result rows that one RerunLost checks
+    #: failed tasks of a job that can be retried; the result row of each of them is deleted
+    retried_failures_max: int = 200_000
+
+    #: limits of the checkpoints that the masters store: of one job, and of all jobs that are not archived
+    job_checkpoints_max: int = 10_000
+    job_checkpoint_bytes_max: int = 4 << 30
+    job_fences_max: int = 2_000
+    checkpoints_max: int = 1_000_000
+
+    #: limits of a durable job. Steps and signals also count as specs
+    job_steps_max: int = 50_000
+    job_step_bytes_max: int = 64 << 20
+    job_signals_max: int = 20_000
+    step_groups_kept: int = 100  #: with more groups, ended ones are dropped
+
+    tokens_max: int = 5_000
+    tokens_kept_ms: int = 3_600_000  #: how long an expired or revoked token is kept, at least
+    revoked_names_max: int = 50_000
+    secrets_max: int = 5_000
+    secrets_bytes_max: int = 4 << 20
+    open_join_ms: int = 3_600_000  #: how long a new cluster can be joined without a token
+    open_join_executors_max: int = 256
+
+    events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
+    event_chars_max: int = 1_000
+    event_by_chars_max: int = 255
+    story_chars_max: int = 256 << 10  #: approximate size of the older steps of a job (`story.size`)
+    stories_chars_max: int = 64 << 20  #: the same for all jobs; the least recently written are dropped first
+    reason_chars_max: int = 200  #: length of the reason of a step
+
+    def lost_too_often(self, lost_on: tuple[str, ...]) -> bool:
+        """Whether a task that was lost on these executors may be the cause of their crashes."""
+        return len(set(lost_on)) >= self.lost_executors_max or len(lost_on) >= self.losses_max
