@@ -44,7 +44,7 @@ def test_a_command_of_a_plugin_has_the_usual_options_and_its_exit_code(capsys: p
     assert capsys.readouterr().out == 'hello\n{"name":"ada"}\n'
 
     assert main(["gret"]) == 2
-    assert "did you mean greet?" in capsys.readouterr().err
+    assert "did you mean greet" in capsys.readouterr().err
 
 
 def test_the_help_lists_plugins_without_importing_them(capsys: pytest.CaptureFixture[str]):
