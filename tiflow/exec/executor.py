@@ -37,6 +37,7 @@ from tiflow.exec.run.limits import LimitEnforcer
 from tiflow.exec.run.runner import Runner
 from tiflow.exec.worker.main import Settings
 from tiflow.framework import types
+from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.rpc.masters import Masters
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
@@ -145,7 +146,8 @@ class Executor:
     async def _serve_grpc(self) -> AsyncIterator[None]:
         """Serve results, logs and blobs at `addr`."""
         config, tls = self._context.config, self._startup.tls
-        server = grpc.aio.server(options=SERVER_OPTIONS)
+        message_bytes_max = BODY_BYTES_MAX + (1 << 20)  # the largest message is a request to a member, with headers
+        server = grpc.aio.server(options=[*SERVER_OPTIONS, ("grpc.max_receive_message_length", message_bytes_max)])
         guarded = GuardedServer(server, self._gate.admit)
         service = Server(self._context, self._runner.members, tls, self._startup.cgroup_mode)
         add_ExecutorServicer_to_server(service, guarded)

@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 from tiflow import Unavailable
-from tiflow.framework import JobMaster, Request, Worker, WorkerSpec, WorkerView
+from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
 
-BODY = bytes(range(256)) * 16_384  # 4 MiB
+BODY = bytes(range(256)) * 32_768  # 8 MiB, the largest body
 
 
 class Server(Worker):
@@ -41,6 +41,9 @@ class Relay(JobMaster):
         await self.set_workers({"server": server, "client": WorkerSpec(kind="client", selectors=["zone=b"])})
         await self.answered.wait()
         return {"is_correct": self.workers["client"].result, "server": self.workers["server"].executor}
+
+    async def on_failed(self, worker: WorkerView) -> None:
+        raise Final(worker.error)
 
     async def on_finished(self, worker: WorkerView) -> None:
         self.answered.set()
