@@ -1,0 +1,19 @@
+"""What masters and executors share as long-running processes. Clients and the command line do not need it.
+
+Each of these processes runs one asyncio event loop (`eventloop.py`), and that thread owns all of the process's state.
+Two things follow from that.
+
+First, no background task may fail unnoticed. `tasks.py` is the supervisor: every task belongs to a scope, and an
+unexpected exception travels up through the scopes until it stops the process. The linter forbids other ways to
+create tasks.
+
+Second, nothing may occupy the loop for long, because Raft and the leases depend on timely answers:
+
+    pacing.py        splits a long loop into slices of a millisecond
+    turns.py         spreads the reads and writes of many sessions over several iterations of the loop
+    offload.py       runs a computation whose size a caller controls in a thread
+    interpreter.py   tunes the garbage collector, whose pauses would block the loop
+    log/             writes the log in a thread, so that a slow disk or pipe blocks nothing
+
+`connections.py` limits the connections and file descriptors that callers can take.
+"""

@@ -8,6 +8,8 @@ from time import perf_counter
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from tiflow.daemon.tasks import Scope
+
 T = TypeVar("T")
 
 SLICE_S = 0.001
@@ -38,6 +40,7 @@ class SharedTurns:
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()
+        self._tasks = Scope("shared turns")
         self._waking: asyncio.Task[None] | None = None
         self._until_s = 0.0
 
@@ -47,7 +50,7 @@ class SharedTurns:
         while True:
             add(future := asyncio.get_running_loop().create_future())
             if self._waking is None or self._waking.done():
-                self._waking = asyncio.create_task(self._wake())
+                self._waking = self._tasks.spawn(self._wake())
             await future
             self._until_s = self._until_s or perf_counter() + 2 * SLICE_S
             if perf_counter() < self._until_s:

@@ -61,6 +61,13 @@ class Scope:
             task.cancel()
         return task
 
+    def spawn_contained(
+        self, work: Coroutine[Any, Any, T], *, expected: tuple[type[BaseException], ...] = ()
+    ) -> asyncio.Task[T]:
+        """Like `spawn`, for the work of one request or connection, which cleans up after itself. An unexpected
+        exception is logged, and stays in the task."""
+        return self.spawn(work, expected=expected, on_error=lambda: None)
+
     def cancel(self) -> None:
         """Cancel the current tasks without waiting for them. The scope still accepts new tasks."""
         for task in self._tasks:
@@ -152,11 +159,18 @@ async def supervise(main: Coroutine[Any, Any, T]) -> T:
 
 async def first(*works: Coroutine[Any, Any, T]) -> T:
     """Run coroutines concurrently until one of them ends. Cancel the others, wait for them, and return the result or
-    raise the exception of the coroutine that ended. If several have ended, an exception takes precedence."""
+    raise the exception of the coroutine that ended. If several have ended, an exception takes precedence.
+
+    Raises RuntimeError if a coroutine ends with a cancellation that did not come from the caller. Passing that
+    cancellation on would end the caller without a trace.
+    """
     async with Scope("first") as scope:
         tasks = [scope.spawn(work, expected=(Exception,)) for work in works]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in tasks:
         if not task.cancelled():
             task.result()
-    return next(task for task in tasks if task in done).result()
+    winner = next(task for task in tasks if task in done)
+    if winner.cancelled():
+        raise RuntimeError(f"{winner.get_name()} was canceled unexpectedly")
+    return winner.result()

@@ -16,6 +16,7 @@ import structlog
 from msgspec import Struct
 
 from tiflow.daemon.metrics import Histogram
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import (
     InvalidArgument,
     NoSpace,
@@ -78,7 +79,7 @@ class RaftNode(Driver):
         self._proposed_bytes = 0
         self._transferring = False
         self._transfer_began_s = 0.0
-        self._handover: asyncio.Task[None] | None = None
+        self._handover = Scope("handover")
         self._barrier_waiting: list[asyncio.Future[int]] = []
         self._round: _Round | None = None
         self._snapshot_waiting: list[asyncio.Future[int]] = []
@@ -314,9 +315,8 @@ class RaftNode(Driver):
                 free=now.free_bytes,
                 needed=now.reserve_bytes,
             )
-        idle = self._handover is None or self._handover.done()
-        if now.short and idle and self.is_leader and self._core.peers:
-            self._handover = self._loop.create_task(self._hand_over_leadership())
+        if now.short and not len(self._handover) and self.is_leader and self._core.peers:
+            self._handover.spawn(self._hand_over_leadership())
 
     async def _hand_over_leadership(self) -> None:
         """Transfer leadership to a follower with enough disk space. A follower without it refuses."""
@@ -347,8 +347,7 @@ class RaftNode(Driver):
                     future.set_result(self._snapshots.index)
 
     def _on_halt(self) -> None:
-        if self._handover is not None:
-            self._handover.cancel()
+        self._handover.cancel()
         self._fail_barriers()
         for future in self._snapshot_waiting:
             _fail_future(future, Unavailable("this master is stopping"))

@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any
 
+from tiflow.daemon.tasks import Scope
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import decode_reply
@@ -27,21 +28,27 @@ async def read_executor(call: Call, uid: str, method: str, request: Any) -> Asyn
 
 async def kept_alive(parts: AsyncGenerator[bytes, None], filler: bytes) -> AsyncGenerator[bytes, None]:
     """Yield the parts, and `filler` during pauses."""
-    wait_s, pending = FIRST_PART_S, asyncio.ensure_future(anext(parts, None))
+    tasks = Scope("download")
+
+    async def next_part() -> bytes | None:
+        return await anext(parts, None)
+
+    wait_s = FIRST_PART_S
+    pending = tasks.spawn(next_part(), expected=(Exception,))  # `result` raises them
     try:
         while True:
             await asyncio.wait([pending], timeout=wait_s)
             wait_s = KEEPALIVE_S
             if not pending.done():
                 yield filler
-            elif (part := pending.result()) is None:
+                continue
+            part = pending.result()
+            if part is None:
                 return
-            else:
-                yield part
-                pending = asyncio.ensure_future(anext(parts, None))
+            yield part
+            pending = tasks.spawn(next_part(), expected=(Exception,))
     finally:
-        pending.cancel()
-        await asyncio.gather(pending, return_exceptions=True)
+        await tasks.close()
         await parts.aclose()
 
 

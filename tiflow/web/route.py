@@ -21,6 +21,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from tiflow.base.toml import suggest
+from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.security.principal import UNVERIFIED, Caller
@@ -236,11 +237,10 @@ class _StreamResponse(Response):
         self.init_headers(stream.headers)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with aclosing(self._parts), asyncio.TaskGroup() as group:
-            sending = group.create_task(self._send(scope, send))
+        async with aclosing(self._parts), tasks.Scope("response") as sending:
+            sending.spawn(self._send(scope, send))
             while (await receive())["type"] != "http.disconnect":  # also after the end of the response
                 pass
-            sending.cancel()
 
     async def _send(self, scope: Scope, send: Send) -> None:
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})

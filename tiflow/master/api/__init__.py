@@ -1,0 +1,17 @@
+"""The handlers of client requests.
+
+Each request is a class in `tiflow.rpc.api`. `handlers.py` maps every class to a method of a service, and each service
+has the handlers for one noun: jobs, pools, schedules, projects, executors, masters, tokens and so on. To add a
+request, declare its class, write the method, and add a row to `handlers.py`.
+
+A handler has the form `async def cancel_job(self, request, caller)`. When it runs, `tiflow.master.server.requests`
+has already checked the caller's role, and `authorization.py` has checked that the caller may use the job's project.
+
+Handlers follow three rules:
+
+- A handler that reads calls `Context.read`, which waits for a Raft barrier. So an answer is never older than its
+  request, unless the caller has asked for a stale answer.
+- A handler that writes proposes a command, and returns when the command has been applied. It never changes the state
+  itself. Commands carry tokens or uids, so a client can repeat a request whose outcome is unknown.
+- A handler does not forward. On a follower, `Context.leader` raises `NotLeader`, and the router does the rest.
+"""

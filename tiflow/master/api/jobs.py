@@ -12,7 +12,8 @@ from msgspec.structs import astuple, replace
 
 from tiflow.base.ids import is_new_id
 from tiflow.daemon.pacing import in_slices
-from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import DatabaseArchive
@@ -70,6 +71,7 @@ class JobService:
         self._context = context
         self._proposer = context.proposer
         self._submitting = 0
+        self._submissions = Scope("submissions")
         self._reasons = WaitReasons()
 
     # ---- jobs
@@ -89,7 +91,8 @@ class JobService:
             if self._submitting > 1:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
             # finish even if the caller disconnects: the lease of the job's client must begin
-            job = await asyncio.shield(self._submit(self._context.leader, command))
+            submission = self._submit(self._context.leader, command)
+            job = await asyncio.shield(self._submissions.spawn_contained(submission, expected=(TiflowError,)))
             if leader.traces:
                 leader.traces.submitted(job.uid, received_at_ms)
             return job

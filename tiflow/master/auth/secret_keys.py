@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import structlog
 
-from tiflow.errors import Unavailable
+from tiflow.errors import TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.files import write_file
@@ -35,10 +35,18 @@ class SecretKeys:
         """Return the id of a key, and the key. The first call in a cluster draws it. Raises Unavailable."""
         key = self.known[min(self.known)] if self.known else os.urandom(KEY_BYTES)
         await self.store(key)
-        calls = (self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S) for peer in self._peers)
-        if 2 * (await asyncio.gather(*calls, return_exceptions=True)).count(None) < len(self._peers):
+        stored = await asyncio.gather(*(self._send(peer, key) for peer in self._peers))
+        if 2 * sum(stored) < len(self._peers):
             raise Unavailable("the key of the secrets cannot be stored on a majority of the masters; try again")
         return _id(key), key
+
+    async def _send(self, peer: str, key: bytes) -> bool:
+        """Return whether the peer has stored the key."""
+        try:
+            await self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S)
+        except (grpc.RpcError, TiflowError):
+            return False
+        return True
 
     async def store(self, key: bytes) -> None:
         """Raises Unavailable."""

@@ -1,1 +1,13 @@
-"""The leader's part of the stores of blobs; see `tiflow.store`."""
+"""The leader's bookkeeping of blobs: data that is too large for the log, such as uploaded files and large values.
+
+A blob is named by its SHA-256, and is stored by holders, which are executors and masters (`tiflow.store`). The
+replicated state says only which jobs need which blobs. Where the copies are is not replicated: each holder reports
+its blobs to every new leader.
+
+    catalog.py      the holders of each blob, the leases of clients, and the usage of each project
+    copies.py       chooses the holders for new copies, so that they are on different machines
+    census.py       counts the blobs that are lost or have too few copies, for the status and the metrics
+    replicator.py   the leader's loop: orders copies, and lets holders remove the blobs that nobody needs
+
+The requests of clients and holders are handled in `tiflow.master.api.blobs`.
+"""

@@ -6,6 +6,7 @@ from time import monotonic
 
 from msgspec import Struct, json
 
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.master.events.change_reader import ChangeReader, Reset
 from tiflow.sched.apply.machine import Machine
@@ -39,6 +40,7 @@ class Feed:
         self.changes = self._reader.changes
         self.subscribers = 0
         self.resets = 0
+        self._tasks = Scope("feed")
         self._tick: asyncio.Task[None] | None = None
         self._ticked = (0, 0.0)  #: revision and time of the last tick that had changes
 
@@ -96,7 +98,7 @@ class Feed:
     async def _next_tick(self) -> None:
         """All subscribers wake together, so that they share their events."""
         if self._tick is None or self._tick.done():
-            self._tick = asyncio.create_task(self._wait_for_change())
+            self._tick = self._tasks.spawn(self._wait_for_change())
         await asyncio.shield(self._tick)
 
     async def _wait_for_change(self) -> None:

@@ -1,0 +1,25 @@
+"""The work that only the leader does. Nothing here survives a term: the next leader rebuilds it from the state.
+
+`leader.Leader` builds the parts and runs their loops. The parts share a `term.Term`, which has the sessions of the
+executors and the scope of the term's background tasks.
+
+From the state to the executors:
+
+    scheduling_loop.py   the main loop: proposes whatever is due, and then places tasks
+    schedules.py         fires schedules; `items.py` reads their input files from an executor
+    placement.py         asks `tiflow.sched.plan` where tasks should run, and commits the plan
+    dispatch.py          sends committed placements, revocations and deletions to the executors
+    rebalancing.py       moves the members of long-running jobs to executors that have joined
+
+From the executors to the state:
+
+    registration.py      admits an executor and opens its session
+    session_reader.py    reads the session, and passes each message to one of the next four modules
+    executor_leases.py   renews a lease for each heartbeat, and declares an executor lost when its lease expires
+    task_reports.py      commits the starts and ends of tasks, and acknowledges them
+    steps.py             answers the processes of durable jobs
+    members.py           keeps the status of job masters and workers
+
+The other modules are small pieces of bookkeeping for these parts. A bug that one job triggers fails only that job
+(`job_faults.py`), because the same job would otherwise stop each new leader in turn.
+"""

@@ -9,6 +9,7 @@ from msgspec import msgpack
 
 from tiflow.base.clock import Clock
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import NoSpace, NotLeader, ResourceExhausted, TiflowError, Unavailable
 from tiflow.raft.node import RaftNode
 from tiflow.sched.apply.admission import admit, ends_work, spec_to_check
@@ -61,7 +62,7 @@ class Proposer:
         self._backpressure = False  #: whether Raft has just refused an entry
         self._in_flight = 0
         self._starting = False  #: whether an entry is about to take the queued commands
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Scope("proposer")
         self._time: LogTime | None = None
 
     def begin_term(self) -> None:
@@ -131,9 +132,7 @@ class Proposer:
             return
         self._in_flight += 1
         self._starting = True
-        task = asyncio.create_task(self._propose_entry())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._propose_entry())
 
     def _next_batch(self) -> list[_Pending]:
         batch: list[_Pending] = []

@@ -18,6 +18,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.registration import LeaseNotEnded
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import Relay
+from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.rpc import status, to_masters
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
@@ -149,7 +150,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
             self._counts.sessions += 1
         async with Scope("session") as tasks:
             reading = tasks.spawn(
-                leader.session_reader.read(session, messages), expected=(TiflowError, grpc.aio.BaseError)
+                leader.session_reader.read(session, messages), expected=(TiflowError, *STREAM_ERRORS)
             )
             reading.add_done_callback(lambda _: session.close())
             try:

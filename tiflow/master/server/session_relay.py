@@ -6,13 +6,11 @@ sent the heartbeat whose number the leader acknowledges. So a slow or frozen rel
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any
 
-import grpc
-
-from tiflow.daemon import tasks
+from tiflow.daemon.tasks import Scope
 from tiflow.master.auth.forwarding import on_behalf
+from tiflow.raft.network.streams import STREAM_ERRORS
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
@@ -46,18 +44,20 @@ class Relay:
                 yield message
 
         async def downward() -> None:
-            with suppress(grpc.RpcError, grpc.aio.BaseError):
-                async for message in call:
-                    if message.HasField("welcome"):
-                        message.welcome.relayed_from = leader
-                    await context.write(message)
-
-        async def until_leader_changes() -> None:
-            while (known := self._raft.leader) is not None and known.address == leader:  # noqa: ASYNC110
-                await asyncio.sleep(WATCH_S)
+            async for message in call:
+                if message.HasField("welcome"):
+                    message.welcome.relayed_from = leader
+                await context.write(message)
 
         call = self._channels.session(leader, upward(), on_behalf(self._name, caller))
-        try:
-            await tasks.first(downward(), until_leader_changes())
-        finally:
-            call.cancel()
+        async with Scope("relayed session") as tasks:
+            passing = tasks.spawn(downward(), expected=STREAM_ERRORS)
+            try:
+                while not passing.done() and self._is_leader(leader):
+                    await asyncio.wait([passing], timeout=WATCH_S)
+            finally:
+                call.cancel()
+
+    def _is_leader(self, address: str) -> bool:
+        leader = self._raft.leader
+        return leader is not None and leader.address == address

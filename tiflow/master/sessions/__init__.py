@@ -1,0 +1,16 @@
+"""The leader's side of its connection to one executor.
+
+A session is one gRPC stream in both directions. `session.Session` queues the messages for the executor, and records
+what the executor's heartbeats say about it. A session holds nothing that must survive: when the stream breaks, the
+executor opens a new session and tells the leader everything that it runs.
+
+A lease is separate from the session. It is the executor's permission to run tasks until a deadline, and it continues
+while the executor reconnects. `leases.py` computes when the leader may safely assume that an executor has stopped its
+tasks, and `hold.py` extends all leases for a planned stop of the masters. Both are pure: their callers pass the time.
+
+An executor may be faulty or hostile. `message_limits.py` limits a message before it is parsed, and `task_events.py`
+validates the reports about tasks before they enter the log. `tickets.py` uses the key that an executor has sent in
+its session to sign the tickets with which others may call that executor.
+
+`tiflow.master.leader` opens the sessions and decides what to send.
+"""

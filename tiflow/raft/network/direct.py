@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from tiflow.base.values import address_host, address_port
 from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.api import Security
 from tiflow.raft.wire import raft_pb2 as pb
@@ -148,19 +149,16 @@ class Listener:
         self._security = security
         self._admit = admit
         self._waiting = ConnectionLimit(WAITING_MAX)
-        self._connections: set[asyncio.Task[None]] = set()
+        self._connections = Scope("Raft connections")
 
     async def run(self) -> None:
         """Accept connections until canceled, then close all of them."""
         try:
             async for accepted, host in accept(self._socket):
-                task = asyncio.create_task(self._serve(accepted, host), name="raft-connection")
-                self._connections.add(task)
-                task.add_done_callback(self._connections.discard)
+                self._connections.spawn_contained(self._serve(accepted, host))
         finally:
             self._socket.close()
-            for task in self._connections:
-                task.cancel()
+            await self._connections.close()
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()

@@ -5,9 +5,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
+import grpc
+
+from tiflow.daemon.tasks import Scope
 from tiflow.raft.wire import raft_pb2 as pb
 
 BATCH_BYTES_MAX: Final = 4 << 20  # waiting batches are merged up to this size
+#: what grpc.aio raises when a stream that has ended is read or written
+STREAM_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 
 
 class Stream(Protocol):
@@ -34,13 +39,10 @@ class GrpcStream:
         self._queued = asyncio.Event()
 
     async def run(self, on_batch: Callable[[pb.Batch], None]) -> None:
-        tasks = [asyncio.create_task(self._read(on_batch)), asyncio.create_task(self._write())]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        async with Scope("Raft stream") as tasks:
+            reading = tasks.spawn(self._read(on_batch), expected=STREAM_ERRORS)
+            writing = tasks.spawn(self._write(), expected=STREAM_ERRORS)
+            await asyncio.wait([reading, writing], return_when=asyncio.FIRST_COMPLETED)
 
     def send(self, batch: pb.Batch) -> None:
         size = batch.ByteSize()

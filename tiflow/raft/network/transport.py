@@ -18,6 +18,7 @@ import grpc
 import structlog
 
 from tiflow.base.values import address_host
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.raft.api import Member, Security
 from tiflow.raft.consensus.library import Peer
@@ -122,7 +123,7 @@ class PeerTransport(HeldTransport):
         self._failed = failed
         self._security = security
         self._listener = Listener(direct_address, security, self._serve_direct) if direct_address else None
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Scope("Raft transport")
         self._closed = False
         self.refused: dict[str, str] = {}  #: reason by name of the refused peer
         self._last_errors: dict[str, str] = {}  #: gRPC's error message by name of the peer
@@ -131,12 +132,12 @@ class PeerTransport(HeldTransport):
 
     def start(self) -> None:
         """Start to accept streams, and open those to the peers whose names sort after ours."""
-        self._tasks.append(asyncio.create_task(self._monitor_sessions(), name="raft-watch"))
+        self._tasks.spawn(self._monitor_sessions())
         if self._listener is not None:
-            self._tasks.append(asyncio.create_task(self._listener.run(), name="raft-listen"))
+            self._tasks.spawn(self._listener.run())
         for link in self._links.values():
             if self._name < link.member.name:
-                self._tasks.append(asyncio.create_task(self._dial(link), name=f"raft-{link.member.name}"))
+                self._tasks.spawn(self._dial(link))
 
     def end_sessions(self) -> None:
         """End all streams and open no new ones. The peers notice immediately."""
@@ -147,9 +148,7 @@ class PeerTransport(HeldTransport):
 
     async def close(self) -> None:
         self.end_sessions()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     def greetings(self) -> dict[str, pb.Hello]:
         """Return the Hello of each connected peer by name."""
@@ -366,7 +365,9 @@ class PeerTransport(HeldTransport):
         self.refused.pop(link.member.name, None)
         self._last_errors.pop(link.member.name, None)
         log.info("raft_peer_connected", peer=link.member.name)
-        running = asyncio.create_task(session.stream.run(partial(self._handle_batch, link, session)))
+        tasks = Scope("Raft session")
+        receiving = session.stream.run(partial(self._handle_batch, link, session))
+        running = tasks.spawn(receiving, expected=(OSError, EOFError), on_error=session.end)
         try:
             self._handle_hello(link, hello)
             await asyncio.wait([running, session.ended], return_when=asyncio.FIRST_COMPLETED)
@@ -375,8 +376,7 @@ class PeerTransport(HeldTransport):
             if link.session is session:
                 log.info("raft_peer_disconnected", peer=link.member.name)
                 self._disconnect(link)
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
+            await tasks.close()
 
     def _handle_batch(self, link: _Link, session: _Session, batch: pb.Batch) -> None:
         if session.ended.done():
