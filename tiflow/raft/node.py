@@ -15,6 +15,7 @@ from typing import Any, Final
 import structlog
 from msgspec import Struct
 
+from tiflow.daemon.histogram import Histogram
 from tiflow.daemon.metrics import Histogram
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import (
