@@ -26,7 +26,7 @@ from msgspec import Raw, Struct, msgpack
 
 from tiflow.base.systems import require_full_package
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
-from tiflow.framework.member import JobMaster, Member, WorkerView
+from tiflow.framework.member import JobMaster, Member
 from tiflow.framework.port import (
     CANCELED,
     CHECK_UPDATE,
@@ -48,6 +48,7 @@ from tiflow.framework.port import (
 )
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.simulated_loop import JumpingLoop
+from tiflow.framework.workers import WorkerView
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, RetryPolicy
 
 try:

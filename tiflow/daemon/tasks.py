@@ -7,7 +7,7 @@ or replaced, whereas a process with one dead loop looks healthy and does nothing
 """
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
@@ -42,18 +42,31 @@ class Scope:
         return len(self._tasks)
 
     def spawn(
-        self, work: Coroutine[Any, Any, T], *, expected: tuple[type[BaseException], ...] = ()
+        self,
+        work: Coroutine[Any, Any, T],
+        *,
+        expected: tuple[type[BaseException], ...] = (),
+        on_error: Callable[[], object] | None = None,
     ) -> asyncio.Task[T]:
         """Run `work` in the background. After the scope has closed, the task is canceled before it starts.
 
         Exceptions of the types in `expected` do not fail the scope. They stay in the task for whoever awaits it.
+        With `on_error`, any other exception is logged and then calls `on_error` instead of failing the scope. That is
+        for work on behalf of one peer, whose input must not be able to stop the process.
         """
         task = asyncio.create_task(work, name=getattr(work, "__qualname__", self._name))
         self._tasks.add(task)
-        task.add_done_callback(partial(self._on_done, expected))
+        task.add_done_callback(partial(self._on_done, expected, on_error))
         if self._is_closed:
             task.cancel()
         return task
+
+    def spawn_contained(
+        self, work: Coroutine[Any, Any, T], *, expected: tuple[type[BaseException], ...] = ()
+    ) -> asyncio.Task[T]:
+        """Like `spawn`, for the work of one request or connection, which cleans up after itself. An unexpected
+        exception is logged, and stays in the task."""
+        return self.spawn(work, expected=expected, on_error=lambda: None)
 
     def cancel(self) -> None:
         """Cancel the current tasks without waiting for them. The scope still accepts new tasks."""
@@ -100,7 +113,12 @@ class Scope:
             raise asyncio.CancelledError
         raise error
 
-    def _on_done(self, expected: tuple[type[BaseException], ...], task: asyncio.Task[Any]) -> None:
+    def _on_done(
+        self,
+        expected: tuple[type[BaseException], ...],
+        on_error: Callable[[], object] | None,
+        task: asyncio.Task[Any],
+    ) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             return
@@ -108,6 +126,9 @@ class Scope:
         if error is None or isinstance(error, expected):
             return
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)
+        if on_error is not None:
+            on_error()
+            return
         if self._owner is not None:
             self._fail(error)
             return
@@ -138,11 +159,18 @@ async def supervise(main: Coroutine[Any, Any, T]) -> T:
 
 async def first(*works: Coroutine[Any, Any, T]) -> T:
     """Run coroutines concurrently until one of them ends. Cancel the others, wait for them, and return the result or
-    raise the exception of the coroutine that ended. If several have ended, an exception takes precedence."""
+    raise the exception of the coroutine that ended. If several have ended, an exception takes precedence.
+
+    Raises RuntimeError if a coroutine ends with a cancellation that did not come from the caller. Passing that
+    cancellation on would end the caller without a trace.
+    """
     async with Scope("first") as scope:
         tasks = [scope.spawn(work, expected=(Exception,)) for work in works]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in tasks:
         if not task.cancelled():
             task.result()
-    return next(task for task in tasks if task in done).result()
+    winner = next(task for task in tasks if task in done)
+    if winner.cancelled():
+        raise RuntimeError(f"{winner.get_name()} was canceled unexpectedly")
+    return winner.result()

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tests.support.masters import Methods
 from tiflow.client.client import Client
-from tiflow.errors import FailedPrecondition, NotFound, TiflowError
+from tiflow.errors import NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
@@ -52,6 +52,9 @@ class FakeExecutor(rpc.ExecutorServicer):  # type: ignore[misc]
     def keep(self, index: int, data: bytes, *, group: str = "main", attempt: int = 1) -> list[Any]:
         self.kept[group, index, attempt] = data
         return [len(data), hashlib.sha256(data).hexdigest()]
+
+    def Identify(self, request: pb.IdentifyRequest, context: Any) -> pb.IdentifyReply:
+        return pb.IdentifyReply(uid="u")
 
     def FetchResult(self, request: pb.FetchRequest, context: Any) -> Iterator[pb.Chunk]:
         self.fetched += 1
@@ -203,7 +206,7 @@ class FakeMaster:
         return self.executors
 
     def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
-        fail(context, FailedPrecondition("method ReadExecutor not found"))  # like an older master
+        fail(context, Unavailable("this master does not relay"))
 
     def raft_status(self, request: api.RaftStatus, context: Any) -> list[MasterInfo]:
         self.enter(request, context)

@@ -34,6 +34,7 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
         died = asyncio.Event()
         client.attach(received.append, died.set)
         client.release_child("w1")
+        await asyncio.sleep(0)  # the message is sent in the next iteration of the loop
         guardian_end.sendall(guardian_protocol.encode({"op": "exit", "token": "w1"}))
         guardian_end.close()
         async with asyncio.timeout(30.0):

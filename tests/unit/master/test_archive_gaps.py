@@ -4,30 +4,31 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from tests.support.replica import context_of, lone_replica
 from tiflow.errors import Unavailable
-from tiflow.master.api.jobs import Service
+from tiflow.master.api.jobs import JobService
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import SubmitJob
 from tiflow.security.principal import Caller, Principal
-from tiflow.spec.model import DEFAULT_RETRY, JobSpec
+from tiflow.spec.model import JobSpec
 
 
 @pytest.fixture
-def service() -> Service:
+def service() -> JobService:
     """A leader whose metadata moves during each barrier."""
-    raft = Mock(barrier=AsyncMock(side_effect=lambda _: service.set_leader(None)))
-    service = Service("m", raft, Machine(), Mock(), DEFAULT_RETRY)
-    service.set_leader(Mock(), Mock(with_id=AsyncMock(side_effect=Unavailable("not complete yet"))))
-    return service
+    raft = Mock(barrier=AsyncMock(side_effect=lambda _: context.set_leader(None)))
+    context = context_of(lone_replica(Machine(), raft))
+    context.set_leader(Mock(), Mock(with_id=AsyncMock(side_effect=Unavailable("not complete yet"))))
+    return JobService(context)
 
 
-async def test_a_list_is_not_empty_at_the_end_of_a_move(service: Service):
+async def test_a_list_is_not_empty_at_the_end_of_a_move(service: JobService):
     with pytest.raises(Unavailable):
         await service.list_jobs(api.ListJobs(), Caller(Principal("user", "", "admin")))
 
 
-async def test_an_id_is_not_free_because_the_archive_is_slow(service: Service):
-    service.state.archived_jobs.lacks_ids = True
+async def test_an_id_is_not_free_because_the_archive_is_slow(service: JobService):
+    service._context.state.archived_jobs.lacks_ids = True
     with pytest.raises(Unavailable):
         await service.check_id(SubmitJob(JobSpec("old", ()), "token", 1))

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.master.test_full_queue import Stage
 from tiflow.exec.net.pace import BACKOFF, Pace
-from tiflow.master.leader.leases import Leases
+from tiflow.master.sessions.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.sched.state.commands import ExpireExecutor, SubmitJob
@@ -24,7 +24,7 @@ async def stage() -> AsyncIterator[Stage]:
     stage = await Stage().begin(1)
     names = [f"x{number}" for number in range(1_000)]
     hellos = [pb.Hello(uid=one, boot_id="b", name=one, address="h:1", slots=2, labels={"id": one}) for one in names]
-    await asyncio.gather(*(stage.leader.open_session(hello, Caller(STRANGER)) for hello in hellos))
+    await asyncio.gather(*(stage.leader.registration.open_session(hello, Caller(STRANGER)) for hello in hellos))
     yield stage
     await stage.end()
 
@@ -44,10 +44,10 @@ async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has
     await stage.until(stage.leases)
     ttl_s = pace.take_grant(stage.received[-1].lease_grant)
     assert 1_000 / pace.interval_s < 200
-    assert not any(uid == "u1" for uid, _ in stage.leader._leases.expired(stage.session.beat_at_s + 55 + ttl_s))
+    assert not any(uid == "u1" for uid, _ in stage.leader.leases.table.expired(stage.session.beat_at_s + 55 + ttl_s))
     ends = [ExpireExecutor(one.uid, one.incarnation, "") for one in state.executors.values() if one.uid != "u1"]
     await asyncio.gather(*map(stage.proposer.propose, ends))
-    await stage.leader.open_session(
+    await stage.leader.registration.open_session(
         pb.Hello(uid="new", boot_id="b", name="new", address="h:1", slots=1), Caller(STRANGER)
     )
 
@@ -78,7 +78,7 @@ async def test_few_sessions_write_in_one_iteration(stage: Stage):
     sessions = [one for one in stage.leader.sessions.values() if one is not stage.session]
     stage.tasks += [asyncio.create_task(stage.listen(session)) for session in sessions]
     await stage.until(lambda: sum(one.HasField("blocked") for one in stage.received) == 1_001)
-    await stage.leader._turns.wait()
+    await stage.leader.term.turns.wait()
     stage.received.clear()
 
     for session in sessions:

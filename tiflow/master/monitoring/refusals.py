@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.leader.placing import Placing
+from tiflow.master.leader.placement import Placer
 from tiflow.sched.state.commit import State
 from tiflow.spec.views import Explanation
 
@@ -17,23 +17,22 @@ FILTERS: Final = (
 )
 
 
-async def sample_refusal(state: State, placing: Placing) -> str | None:
+async def sample_refusal(state: State, placer: Placer) -> str | None:
     """Return why the tasks of a random queued job wait: one of FILTERS. None: no job is queued."""
     if not state.waiting:
         return None
     uid = next(islice(state.waiting, random.randrange(len(state.waiting)), None))
-    async for explanation in in_slices(islice(placing.explain(uid), GROUPS_MAX)):
+    async for explanation in in_slices(islice(placer.explain(uid), GROUPS_MAX)):
         if uid not in state.waiting:
             break
         if explanation.group in state.waiting[uid]:
-            return _filter_of(state, uid, explanation)
+            return _filter_of(explanation)
     return None
 
 
-def _filter_of(state: State, uid: int, explanation: Explanation) -> str:
-    if explanation.held.startswith("secret "):
-        return "secret"
+def _filter_of(explanation: Explanation) -> str:
+    if explanation.cause in ("secret", "quota"):
+        return explanation.cause
     if explanation.held:
-        project = state.project(state.jobs[state.job_ids[uid]].spec.project)
-        return "quota" if 0 < project.slots_max <= state.usage_of(project.name).running else "backoff"
+        return "backoff"
     return next((one.name for one in explanation.filters if not one.leaves), "none")
