@@ -132,7 +132,7 @@ class Session:
         self._masters = list(context.config.join)
         self._announced: set[str] = set()  #: masters according to the last welcome
         self._hold = pb.Hold()  #: of the last grant
-        self._search = LeaderSearch(join, BACKOFF, rng)
+        self._search = LeaderSearch(self._masters, BACKOFF, rng)
         self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
         self._clock_offset_ms = 0
         self._boot_id = new_uid(self._rng)
