@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from tiflow.client.public import *
 
-__version__ = "0.2.0"
+__version__ = "0.1.0.dev0"
 __all__ = [
     "Alert",
     "AlreadyExists",

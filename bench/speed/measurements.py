@@ -23,7 +23,6 @@ SINGLES = 100
 TASKS = 10_000
 CLIENTS = 10
 IDLE_S = 3.0
-HAS_FAST = "durability" in tiflow.TaskOptions.__annotations__
 
 _FORK = """
 import os, resource, tiflow.exec.worker.calls, tiflow.exec.worker.main
@@ -68,11 +67,7 @@ class Measurements:
         self._client = self._clients[0]
 
     def task(self) -> Figures:
-        figures = self._single("one Python task", lambda: run_job(self._client))
-        if HAS_FAST:
-            times = latencies_ms(lambda: run_job(self._client, durability="fast"))
-            figures['one Python task, durability="fast", p50 ms'] = statistics.median(times)
-        return figures
+        return self._single("one Python task", lambda: run_job(self._client))
 
     def command(self) -> Figures:
         return self._single("one command", lambda: list(self._client.run_command(["true"]).results()))

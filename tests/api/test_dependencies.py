@@ -67,7 +67,7 @@ def test_waiting_and_skipped_tasks_are_shown_with_the_reason(cluster: Cluster, t
     eventually(lambda: job.info().running)
     shown = cluster.cli("job", "get", job.id, check=True).stdout
     assert "second: 2 of 2 tasks wait: after first\n" in shown
-    assert "last: 1 of 1 tasks wait: after second (completion)\n" in shown
+    assert "last: 1 of 1 tasks wait: after second (always)\n" in shown
     assert [task.reason for task in job.tasks(group="second")] == ["after first"] * 2
     gate.touch()
 

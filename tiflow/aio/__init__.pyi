@@ -305,7 +305,6 @@ class JobHandle:
     client: Client
     id: str
     uid: int
-    fast: bool = False
     async def info(self) -> JobInfo:
         """Return the state and the progress of the job. See `Client.get`."""
     async def wait(self, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:

@@ -175,7 +175,7 @@ def _hold_fields(info: "HoldInfo") -> list[tuple[str, str]]:
     return [
         ("hold", describe_hold(info)),
         ("new masters", ", ".join(info.new_masters)),
-        ("not confirmed", names and f"{names} (not connected, or of an older release); their tasks may be stopped"),
+        ("not confirmed", names and f"{names} (not connected); their tasks may be stopped"),
     ]
 
 

@@ -335,10 +335,8 @@ class Cluster:
             return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *sandbox]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
-        database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
-        metadata = ["--metadata-url", f"sqlite:///{database}"] if database.exists() else []
         config = ["--config", self.master_config] if self.master_config else []
-        return ["master", *config, *own, "--http-addr", child.http, "--finalize-after", "0s", *peers, *metadata]
+        return ["master", *config, *own, "--http-addr", child.http, "--finalize-after", "0s", *peers]
 
     def _log_path(self, child: Child) -> Path:
         return self.directory / f"{child.name}.log"

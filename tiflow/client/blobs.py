@@ -36,7 +36,6 @@ RETRY_S = 0.2
 FULL_S = 4.0  #: wait for room, because data that was released may not be removed yet
 REPORTED_S = 5.0  #: time in which holders report to a new leader
 WRITE_FAILURES_MAX = 2  #: of one holder; then another one is tried
-ASK_AGAIN_S = 10.0  #: whether an older cluster has been upgraded
 _WHY_GONE = "its machines are down, or this process has not reached the masters for longer than their data.lease"
 
 
@@ -49,21 +48,10 @@ class Blobs:
         self._masters = masters
         self._default_project = ""
         self._routes = HolderRoutes(masters)
-        self._is_available, self._asked_s = False, -ASK_AGAIN_S
 
     def close(self) -> None:
         self.leases.close()
         self._routes.close()
-
-    def is_available(self) -> bool:
-        """Whether the cluster has stores: older ones take all data through their log. Raises TiflowError."""
-        if not self._is_available and time.monotonic() - self._asked_s >= ASK_AGAIN_S:
-            try:
-                self._masters.call(api.RenewLeases())
-                self._is_available = True
-            except FailedPrecondition:
-                self._asked_s = time.monotonic()
-        return self._is_available
 
     def resolve(self, project: str) -> str:
         """Return the project that the masters use for this one: a token may replace the default project."""

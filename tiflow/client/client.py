@@ -28,7 +28,6 @@ from tiflow.client.options import (
     checked,
     group_spec,
     in_project,
-    is_fast,
     job_spec,
     outputs,
     with_follow_ups,
@@ -525,9 +524,7 @@ class Client(JobMethods):
         group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
             self._has_same_python = submission.usable_slots(self._masters, group.selectors) > 0
-        fast = is_fast(options)
-        job = self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
-        return JobHandle(self, job.id, job.uid, fast=True, _is_awaited=True) if fast else job
+        return self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
 
     def run_job(
         self,

@@ -2,26 +2,24 @@
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from tiflow.base.values import split_commas
 from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.race import race
-from tiflow.rpc.status import is_unknown_method
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
 from tiflow.spec.alerts import alerts_of
 from tiflow.spec.attempts import PlacedTask
-from tiflow.spec.diagnosis import OLD_RELEASE, Diagnosis, HostInfo
+from tiflow.spec.diagnosis import Diagnosis
 from tiflow.spec.events import ClusterEvent
 from tiflow.spec.executors import STATES, by_name, find, matches
-from tiflow.spec.health import diagnose, leader_of
+from tiflow.spec.health import leader_of
 from tiflow.spec.overview import ClusterOverview, Dashboard
-from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
 
 OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
@@ -92,18 +90,7 @@ class ClusterMethods:
             NotFound: The executor does not exist.
             FailedPrecondition: The executor is gone, or does not answer.
         """
-        try:
-            host = self._masters.call(api.ReportExecutor(name))
-        except FailedPrecondition as error:
-            if not is_unknown_method(error):
-                raise
-            host = HostInfo(error=OLD_RELEASE)
-        if host.error == OLD_RELEASE:
-            from tiflow.rpc.tiflow_pb2 import Chunk
-
-            request = api.ReadExecutor(self.executor_info(name).uid, "OwnLog")
-            parts = self._masters.stream(lambda: request)
-            return b"".join(Chunk.FromString(part).data for part in parts).decode(errors="replace")
+        host = self._masters.call(api.ReportExecutor(name))
         if host.error:
             raise FailedPrecondition(
                 f"the log of executor {name} cannot be read: {host.error}; read it on its machine, {host.address}"
@@ -158,16 +145,9 @@ class ClusterMethods:
         answer by about a second.
 
         Raises:
-            Unavailable: No master answers within 2.5 s, or there is no leader and the masters run an older release.
+            Unavailable: No master answers within 2.5 s.
         """
-        try:
-            found = race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
-        except FailedPrecondition:  # an older master
-            masters = self.raft_status()
-            if (leader := leader_of(masters)) is None:
-                raise Unavailable(diagnose(masters)) from None
-            fields = asdict(self._masters.call(api.GetOverview()))
-            found = ClusterOverview(**fields, masters=masters, answered_by=leader.name, stale=False, age_ms=0)
+        found = race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
         return replace(found, alerts=alerts_of(found))
 
     def cluster_events(
@@ -219,20 +199,7 @@ class ClusterMethods:
         Raises:
             FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
         """
-        try:
-            return self._masters.call(api.FinalizeUpgrade())
-        except FailedPrecondition:
-            # an older master neither knows this request nor passes on the formats of the others
-            masters = [self._ask_format(master) for master in self.raft_status()]
-            if upgrade := pending_upgrade(0, masters):
-                check_ready(upgrade)
-            raise
-
-    def _ask_format(self, master: MasterInfo) -> MasterInfo:
-        if master.reachable and not master.format:
-            with suppress(Unavailable), self._masters.only(master.address, 2.0) as channel:
-                return channel.call(api.RaftStatus())[0]
-        return master
+        return self._masters.call(api.FinalizeUpgrade())
 
     def backup(self) -> Iterator[bytes]:
         """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""
@@ -261,7 +228,7 @@ class ClusterMethods:
         Args:
             duration_s: Duration from now, at most one hour.
             new_masters: Further addresses at which executors look for masters.
-            wait_s: Time limit for executors to confirm the hold. Those of older releases never do.
+            wait_s: Time limit for executors to confirm the hold.
 
         Raises:
             FailedPrecondition: The hold was over before all executors had confirmed it.

@@ -33,7 +33,6 @@ class JobHandle:
     client: Client  #: client that submitted the job
     id: str  #: job id
     uid: int  #: unique number of the submission; a later job with the same id has another one
-    fast: bool = False  #: whether it was submitted with ``durability="fast"``
     # whether this program submitted the job and has not asked for its results yet
     _is_awaited: bool = field(default=False, compare=False, repr=False)
 
@@ -65,13 +64,7 @@ class JobHandle:
         rerun_lost = rerun_lost or self._is_awaited
         object.__setattr__(self, "_is_awaited", False)
         return self.client._results(
-            self.id,
-            self.uid,
-            ordered=ordered,
-            outcomes=outcomes,
-            pickles=pickles,
-            rerun_lost=rerun_lost,
-            fast=self.fast,
+            self.id, self.uid, ordered=ordered, outcomes=outcomes, pickles=pickles, rerun_lost=rerun_lost
         )
 
     def result(self, *, timeout_s: float | None = None) -> Any:

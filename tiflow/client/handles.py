@@ -22,10 +22,6 @@ T = TypeVar("T")
 HANDLE_BYTES_MAX = 128  #: of the part of a handle that each call repeats in the log
 BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are for its items and its code
 _NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
-_UPGRADE = (
-    "handles and futures as arguments need a newer cluster; upgrade all masters and executors, then run `tiflow "
-    "cluster finalize-upgrade`"
-)
 
 
 class Handle(packing.Reference, Generic[T]):
@@ -200,11 +196,7 @@ class Packer:
     def pack(
         self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
     ) -> tuple[Packed | bytes, pickler.Pickler]:
-        if not (upload := self.upload).is_available:
-            try:
-                return pickler.dump_for_call(value, first)
-            except packing.NeedsPackage:
-                raise FailedPrecondition(_UPGRADE) from None
+        upload = self.upload
         parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
         package, used = pickler.pack_for_call(value, packing.Writer(upload, name), first, parts)
         packed = Packed(package, upload)

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import Self
 
-from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.job_filter import JobFilter
@@ -31,12 +30,7 @@ def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid:
     jobs: list[JobInfo] = []
     warning = ""
     while True:
-        try:
-            page = masters.call(api.list_jobs(wanted, limit - len(jobs), before_uid))
-        except InvalidArgument as error:
-            if not api.is_unknown_field(error):
-                raise
-            page = wanted.apply(masters.call(api.ListJobs(LIST_MAX, "", before_uid)), limit - len(jobs))
+        page = masters.call(api.ListJobs(min(limit - len(jobs), LIST_MAX), before_uid, wanted))
         jobs += page.jobs
         before_uid, warning = page.next, warning or page.warning
         if not before_uid or len(jobs) >= limit:

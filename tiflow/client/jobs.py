@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec import json
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
@@ -161,7 +161,7 @@ class JobMethods(ClusterMethods):
             reason: Text for the history of the job.
             uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
         """
-        return self._change(api.CancelJob(id, reason, uid))
+        return self._masters.call(api.CancelJob(id, reason, uid))
 
     def pause(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Stop placing tasks of a job. An ended job does not change.
@@ -174,7 +174,7 @@ class JobMethods(ClusterMethods):
             reason: Text for the history of the job.
             uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
         """
-        return self._change(api.PauseJob(id, reason, uid))
+        return self._masters.call(api.PauseJob(id, reason, uid))
 
     def resume(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Resume a paused job.
@@ -184,7 +184,7 @@ class JobMethods(ClusterMethods):
             reason: Text for the history of the job.
             uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
         """
-        return self._change(api.ResumeJob(id, reason, uid))
+        return self._masters.call(api.ResumeJob(id, reason, uid))
 
     def retry(self, id: str, *, group: str = "", tasks: Iterable[int] = (), uid: int = 0) -> JobInfo:
         """Run the failed and canceled tasks of an ended job again.
@@ -211,19 +211,7 @@ class JobMethods(ClusterMethods):
             tasks=tuple((index, index + 1) for index in sorted(set(tasks))),
             uid=uid,
         )
-        return self._change(request)
-
-    def _change(self, request: api.Request[api.Reply], done_if: type[NotFound] | None = None) -> api.Reply:
-        """Send a request that has an `id` and a `uid`. For an older master, the uid is compared here."""
-        try:
-            return self._masters.call(request, done_if=done_if)
-        except InvalidArgument as error:
-            if not api.is_unknown_field(error):
-                raise
-        fields = asdict(request)
-        if self.get(fields["id"]).uid != fields["uid"]:
-            raise NotFound(f"job {fields['id']} with uid {fields['uid']} was deleted; a newer job has the same id")
-        return self._masters.call(replace(request, uid=0), done_if=done_if)
+        return self._masters.call(request)
 
     def restart(self, id: str, member: str = "") -> JobInfo:
         """Start new attempts of the members of a long-running job. They continue from their checkpoints.
@@ -288,7 +276,7 @@ class JobMethods(ClusterMethods):
             id: The job id.
             uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
         """
-        self._change(api.DeleteJob(id, uid), done_if=NotFound)
+        self._masters.call(api.DeleteJob(id, uid), done_if=NotFound)
 
     def watch(self, id: str) -> Iterator[JobInfo]:
         """Yield the state of a job now and after each change, until it has ended. Raises NotFound."""
@@ -538,14 +526,12 @@ class JobMethods(ClusterMethods):
         """
         return Checkpoints(self._masters, api.Holder(job_id=id, uid=uid, name=holder, attempt=attempt))
 
-    def _watch(
-        self, id: str, uid: int, from_row: Callable[[], int], fast: bool = False
-    ) -> Generator[JobUpdate, None, None]:
+    def _watch(self, id: str, uid: int, from_row: Callable[[], int]) -> Generator[JobUpdate, None, None]:
         """Yield updates until the job has ended. A later job with the same id is ignored."""
         bound = uid
 
         def request() -> api.WatchJob:
-            return api.WatchJob(id=id, uid=bound, from_row=from_row(), waiter=own_task(), uncommitted=fast)
+            return api.WatchJob(id=id, uid=bound, from_row=from_row(), waiter=own_task())
 
         with closing(self._masters.stream(request)) as updates:
             for update in updates:
@@ -631,7 +617,7 @@ class JobMethods(ClusterMethods):
             return {one.group: one.cursor for one in next(updates).placed}
 
     def _results(
-        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, rerun_lost: bool, fast: bool = False
+        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, rerun_lost: bool
     ) -> Generator[Result, None, None]:
         bound = uid or self.get(id).uid
 
@@ -645,11 +631,11 @@ class JobMethods(ClusterMethods):
         fetch.reports_losses = rerun_lost
 
         def watch(from_row: Callable[[], int]) -> Iterator[JobUpdate]:
-            for update in self._watch(id, bound, from_row, fast):
+            for update in self._watch(id, bound, from_row):
                 fetch.reports_losses |= not update.job.ended  # this reader waits for the job
                 yield update
 
-        collector = Collector(watch, fetch, states, calls.decode if pickles else decode_plain, fast=fast)
+        collector = Collector(watch, fetch, states, calls.decode if pickles else decode_plain)
         try:
             for result in collector.ordered() if ordered else collector.arrivals():
                 if not (outcomes or result.ok):

@@ -88,9 +88,6 @@ class TaskOptions(JobOptions, total=False):
     #: patterns of output files to keep when a task has ended, such as ``["*.csv", "plots/**"]``. With them, each task
     #: starts in an empty directory
     outputs: Sequence[str]
-    #: "committed", the default, or "fast": the handle yields a result before the masters have stored it, so if the
-    #: leader and the executor fail just then, a task whose result you have seen runs again
-    durability: str
 
 
 class PoolOptions(CommonOptions, total=False):
@@ -103,7 +100,6 @@ class PoolOptions(CommonOptions, total=False):
     initializer: Callable[..., object] | None
     initargs: tuple[Any, ...]  #: arguments of `initializer`
     output: str  #: "show", the default, prints the output of the calls in this process; "log" only logs it
-    durability: str  #: "committed" or "fast", as in `TaskOptions`
     client_ttl_s: float  #: time after which the pool fails if this process no longer responds; 30 by default
 
 
@@ -297,14 +293,6 @@ def outputs(options: Mapping[str, Any], directory: str) -> dict[str, Any]:
     if "outputs" not in options:
         return {"directory": directory}
     return {"outputs": tuple(options["outputs"])}
-
-
-def is_fast(options: Mapping[str, Any]) -> bool:
-    """Whether results may be read before they are committed. Raises InvalidArgument."""
-    durability: str = options.get("durability", "committed")
-    if durability not in ("committed", "fast"):
-        raise InvalidArgument(f'durability = {durability!r:.80}: must be "committed" or "fast"')
-    return durability == "fast"
 
 
 def milliseconds(options: Mapping[str, Any], key: str, default_s: float) -> int:

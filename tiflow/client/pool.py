@@ -19,7 +19,7 @@ from tiflow.base.systems import after_fork
 from tiflow.client import notebook
 from tiflow.client.blobs import Blobs
 from tiflow.client.handles import Attachments, Packer
-from tiflow.client.options import PoolOptions, checked, group_spec, is_fast, job_spec, milliseconds
+from tiflow.client.options import PoolOptions, checked, group_spec, job_spec, milliseconds
 from tiflow.client.pool_future import PoolFuture
 from tiflow.client.pool_job import BrokenPool, PoolJob
 from tiflow.client.shipping import ship
@@ -105,7 +105,6 @@ class PoolExecutor(Executor):
             max_workers or sys.maxsize,
             upload,
             show_output=output == "show",
-            fast=is_fast(given),
         )
         _jobs.add(self._job)
         weakref.finalize(self, self._job.close).atexit = False  # no more calls can be submitted

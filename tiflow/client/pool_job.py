@@ -30,7 +30,6 @@ from tiflow.client.tally import Tally
 from tiflow.client.unread import Unread
 from tiflow.client.uploads import Upload
 from tiflow.errors import (
-    InvalidArgument,
     NotFound,
     OutcomeUnknown,
     Rejected,
@@ -95,7 +94,6 @@ class PoolJob:
         upload: Upload,
         *,
         show_output: bool,
-        fast: bool = False,
     ) -> None:
         """Submit the job and start the threads.
 
@@ -107,11 +105,9 @@ class PoolJob:
             max_workers: Maximum number of calls that run at the same time.
             upload: Has the blobs of `template`, and is kept until the pool ends.
             show_output: Print the output of the calls in this process.
-            fast: Accept results before they are committed.
         """
         self.unread = Unread()  #: a connection replaces it with its own before the first call
         self.tally = Tally()  #: empty outside of notebooks, because counting takes time
-        self._fast = fast
         self._masters = masters
         assert isinstance(template.work, Call)
         self._template, self._work = template, template.work
@@ -192,9 +188,7 @@ class PoolJob:
             try:
                 pickled = pickled or calls.PickledFunction(function, self._packer, may_change=may_change)
                 call = PendingCall(pickled.pickled, pickled.dump_arguments(args, kwargs), future, name)
-                if type(call.function) is bytes and type(call.arguments) is bytes:
-                    _check_size(call)
-                else:
+                if type(call.function) is not bytes or type(call.arguments) is not bytes:
                     is_plain = False
                     call.packed = [one for one in (call.function, call.arguments) if isinstance(one, Packed)]
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
@@ -547,14 +541,7 @@ class PoolJob:
         """Follow the rows of the job until it has ended."""
 
         def request() -> api.WatchJob:
-            return api.WatchJob(
-                id=self.id,
-                uid=self._uid,
-                from_row=self._row,
-                rows_only=True,
-                waiter=own_task(),
-                uncommitted=self._fast,
-            )
+            return api.WatchJob(id=self.id, uid=self._uid, from_row=self._row, rows_only=True, waiter=own_task())
 
         job = JobInfo()
         for update in self._masters.stream(request, moves=True):
@@ -568,8 +555,6 @@ class PoolJob:
                 if row.row >= self._row:
                     self._add_row(row)
                     self._row = row.row + 1
-            for row in update.uncommitted:
-                self._add_row(row)
             if self._over:
                 return
         self._handle_job_end(job)
@@ -750,15 +735,6 @@ class PoolJob:
             self._output.close()
         for _ in self._fetchers:
             self._to_fetch.put(None)
-
-
-def _check_size(call: PendingCall) -> None:
-    size = len(call.function) + len(call.arguments)
-    if size > CALL_BYTES_MAX:
-        raise InvalidArgument(
-            f"the function and its arguments must have at most {CALL_BYTES_MAX} bytes, got {size}; upgrade the "
-            "cluster"
-        )
 
 
 def _ranges(indexes: list[tuple[str, int]]) -> list[tuple[str, int, int]]:

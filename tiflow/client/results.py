@@ -57,7 +57,6 @@ class Collector:
         states: Called with (group, start). Returns the states of some tasks from `start` on. This is needed for tasks
             without a row: commands that succeeded, and canceled or skipped tasks.
         decode: Decodes a value just before its result is yielded.
-        fast: End with the last result, even if the end of the job is not committed yet. The job must not be open.
     """
 
     def __init__(
@@ -66,10 +65,7 @@ class Collector:
         fetch: Callable[[Kept, threading.Event, Callable[[Kept], int]], Fetched],
         states: Callable[[str, int], dict[int, str]],
         decode: Callable[[bytes], Any],
-        *,
-        fast: bool = False,
     ) -> None:
-        self._fast = fast
         self._watch = watch
         self._fetch = fetch
         self._states = states
@@ -242,7 +238,7 @@ class Collector:
 
     def _read_update(self) -> bool:
         """Read the next update. Return False if the job has ended and all rows were read."""
-        if self._ended or (self._fast and self._done and not any(0 in done for done in self._done.values())):
+        if self._ended:
             return False
         if self._updates is None:
             self._updates = self._watch(lambda: self._next_row)
@@ -262,8 +258,6 @@ class Collector:
             self._stopped = self._done.keys() - current - {MASTER_GROUP}
         elif update.job.state == "Finished":
             self._stopped = {group.name for group in update.job.groups if group.skipped}
-        for row in update.uncommitted:
-            self._add_row(row)
         for row in update.rows:
             if row.row >= self._next_row:
                 if not is_durable or row.group == MASTER_GROUP:
@@ -276,7 +270,7 @@ class Collector:
         for index, value in enumerate(values, start=row.start):
             key = (row.group, index)
             if self._done[row.group][index]:
-                continue  # it was yielded before its commit, or another client had the task run again
+                continue  # another client had the task run again
             self._lost.pop(key, None)
             if row.outcome != "succeeded":
                 self._results[key] = Result(*key, None, row.error or row.outcome, row.attempt, "failed")

@@ -12,7 +12,7 @@ from tiflow.base import ids
 from tiflow.base.clock import Clock
 from tiflow.base.startup import Deferred
 from tiflow.client.options import FollowUp, check_type, in_project, with_follow_ups
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.model import JobSpec
@@ -111,15 +111,9 @@ class Schedules:
             token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same schedule
             dry_run=dry_run,
         )
-        try:
-            with shipping.shipped(
-                request.spec, self._new_upload(request.spec.project, dry_run=dry_run), name
-            ) as spec:
-                return self._masters.call(structs.replace(request, spec=spec))
-        except InvalidArgument as error:
-            if "unknown field `dry_run`" in str(error):
-                raise FailedPrecondition("the masters have a release without dry runs; upgrade them") from None
-            raise
+        upload = self._new_upload(request.spec.project, dry_run=dry_run)
+        with shipping.shipped(request.spec, upload, name) as spec:
+            return self._masters.call(structs.replace(request, spec=spec))
 
     def update(
         self,

@@ -17,7 +17,7 @@ from tiflow.client import inputs, working_dir
 from tiflow.client.packing import Packer, Source
 from tiflow.client.sent_paths import with_paths_of_executors
 from tiflow.client.uploads import Upload
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import InvalidArgument
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Call, Command, Files, Framework, GroupSpec, Python, Work
@@ -35,11 +35,6 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
     if files is None or files.is_sent:
         return group
     check_files(with_paths_of_executors(group))
-    if not upload.is_available:
-        raise FailedPrecondition(
-            "working_dir, inputs and stdin need a newer cluster; upgrade all masters and executors, then run "
-            "`tiflow cluster finalize-upgrade`"
-        )
     places, packer = _Places(files), Packer(upload)
     try:
         shared = inputs.shared_inputs(files, places.start)

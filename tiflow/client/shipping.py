@@ -33,8 +33,6 @@ def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
     """Move a long list of items out of the spec. Masters do not read pages, so the items are checked here."""
     if sum(map(len, group.items)) <= INLINE_BYTES_MAX or not isinstance(group.work, Command | Python):
         return group
-    if not upload.is_available:
-        return group
     check_group(group)
     pages = (
         Attachment(upload.add(*parts, name="the list of items"), "items", start, stop)

@@ -49,11 +49,6 @@ class Upload:
         """Return an empty upload for the same project."""
         return Upload(self.blobs, self.project)
 
-    @property
-    def is_available(self) -> bool:
-        """See `Blobs.is_available`."""
-        return self.blobs.is_available()
-
     def add(self, *parts: Any, name: str = "") -> Blob:
         """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
         views, digest = [memoryview(part).cast("B") for part in parts if memoryview(part).nbytes], hashlib.sha256()

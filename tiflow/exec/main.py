@@ -60,6 +60,7 @@ OTHER_FILES = 100  #: connections, and results and logs that are read
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
 HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after `drain-timeout`
 LEADER_WAIT_S_MAX = 300.0  #: the same before `drain-timeout`; the masters may be gone for good
+DATA_MAGIC = "tiflow-executor-1"  #: marks the data directories that tiflow can read
 
 log = structlog.get_logger()
 
@@ -134,23 +135,34 @@ def lock(data_dir: str, wait_s: float = LOCK_S_MAX) -> Iterator[int]:
 
 class _Saved(Struct):
     uid: str
+    magic: str = ""  #: DATA_MAGIC; development versions before 0.1.0.dev0 wrote none
 
 
 def identity(data_dir: str) -> str:
     """Return the uid of the executor that owns this directory. The first start generates it."""
     path = Path(data_dir, "executor.json")
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Saved).uid
+        saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
     except FileNotFoundError:
-        uid = new_uid(SystemRandom())
+        return _create_identity(path)
     except msgspec.MsgspecError as error:
         raise FailedPrecondition(
             f"{path} is damaged ({error}); remove it, and this executor gets a new identity"
         ) from None
+    if saved.magic != DATA_MAGIC:
+        raise FailedPrecondition(
+            f"data-dir = {data_dir}: was written by a development version of tiflow whose data cannot be read; start "
+            "this executor with an empty directory"
+        )
+    return saved.uid
+
+
+def _create_identity(path: Path) -> str:
+    uid = new_uid(SystemRandom())
     draft = path.with_suffix(".tmp")
     with open(draft, "wb") as file:
         os.fchmod(file.fileno(), 0o600)
-        file.write(msgspec.json.encode(_Saved(uid)))
+        file.write(msgspec.json.encode(_Saved(uid, DATA_MAGIC)))
         file.flush()
         os.fsync(file.fileno())
     draft.rename(path)

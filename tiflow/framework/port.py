@@ -70,7 +70,7 @@ HANDED_BACK: Final = "handed back"  #: the job was paused, or the executor was d
 
 
 def name_of(group: str, index: int, count: int) -> str:
-    """Return the name of a member. Only job masters of older releases start groups with several workers."""
+    """Return the name of a member. The workers of a group with several tasks are told apart by their index."""
     if group == MASTER_GROUP:
         return MASTER
     return group if count == 1 else f"{group}/{index}"

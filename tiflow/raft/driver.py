@@ -33,7 +33,6 @@ from tiflow.raft.storage.identity import (
     DirectoryLock,
     Identity,
     form,
-    lacks_checksum,
     load_identity,
     new_cluster_id,
     read_identity,
@@ -172,9 +171,6 @@ class Driver:
     def _open(self) -> None:
         config = self._config
         self._identity = load_identity(self._directory, name=config.name, members=self._names)
-        if self._identity is not None and lacks_checksum(self._directory):
-            with contextlib.suppress(OSError):  # a full disk must not prevent the start
-                save_identity(self._directory, self._identity, fsync=config.fsync)
         self._file = JournalFile(self._directory, fsync=config.fsync)
         if self._identity is not None and not self._file.existed:
             self._file.close()

@@ -162,17 +162,8 @@ class GetJob(Request[JobInfo], frozen=True):
 class ListJobs(Request[JobPage], frozen=True):
     reads = True
     limit: Count = 100
-    state: Text = ""  #: only jobs in this state; "": all
     before_uid: Count = 0  #: `next` of the previous page; 0: first page
-    filter: JobFilter | None = None  #: with it, a page that is not the last one may be short
-
-
-def list_jobs(wanted: JobFilter, limit: int, before_uid: int) -> ListJobs:
-    """Return the request for a filter, if possible in the form that older masters know."""
-    limit = min(limit, 1_000)
-    if wanted.has_only_states and len(wanted.state) <= 1:
-        return ListJobs(limit, "".join(wanted.state), before_uid)
-    return ListJobs(limit, "", before_uid, wanted)
+    filter: JobFilter = JobFilter()  #: with a filter, a page that is not the last one may be short
 
 
 class CancelJob(Request[JobInfo], frozen=True):
@@ -264,7 +255,6 @@ class WatchJob(Request[JobUpdate], frozen=True):
     from_row: Count = 0
     rows_only: bool = False
     waiter: Task | None = None
-    uncommitted: bool = False  #: whether small results are also sent before they are committed; needs `uid`
 
 
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
@@ -387,7 +377,7 @@ class StartWorkers(Request[None], frozen=True):
     uid: Count
     attempt: Count
     group: GroupSpec
-    number: Count = 0  #: number of the request; 0: none
+    number: Count = 0  #: number of the request, by which a late repeat is recognized
     settled: Count = 0  #: all requests with lower numbers are finished
 
 
@@ -1001,11 +991,6 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
         key = at.strip(".`") or kind.__name__
         raise InvalidArgument(f"{key}: {text[:1].lower()}{text[1:500]}") from None
     return request
-
-
-def is_unknown_field(error: InvalidArgument) -> bool:
-    """Whether the master refused a request because its release does not know a field."""
-    return "object contains unknown field" in str(error)
 
 
 def decode_reply(kind: type[Request[Reply]], data: bytes) -> Reply:

@@ -85,8 +85,8 @@ class ExecutorChannels:
             resumable = False
             try:
                 for chunk in self._routes.read(address, uid, "Logs", request):
-                    if resumable := bool(chunk.end):  # older executors send no offsets
-                        request.attempt, request.offsets[chunk.stream] = chunk.attempt, chunk.end
+                    resumable = True
+                    request.attempt, request.offsets[chunk.stream] = chunk.attempt, chunk.end
                     yield chunk
                 return
             except Interrupted:

@@ -49,8 +49,6 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
     if kind is NotLeader:
         return NotLeader(metadata.get(LEADER_KEY))
     if kind is not None:
-        if details.endswith("unknown field `packages`"):
-            details += ": these masters run a release without `env`; upgrade them"
         return kind(details)
     if code in _PERHAPS:
         unsent = details.startswith("failed to connect to all addresses")
@@ -58,7 +56,7 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return FailedPrecondition(
             "the server is not a tiflow master, but for example an executor; TIFLOW_MASTER_ADDRS must name the gRPC "
-            "ports of the masters, 10240 by default; or a master has an older release that does not know this request"
+            "ports of the masters, 10240 by default"
         )
     if code is grpc.StatusCode.UNAUTHENTICATED and "host" in details:
         return Unavailable(OTHER_HOST)  # another address may work
@@ -71,11 +69,6 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
 def is_ours(error: grpc.RpcError) -> bool:
     """Whether a tiflow server returned this error, so that the request had no effect."""
     return ERROR_KEY in dict(error.trailing_metadata() or ())
-
-
-def is_unknown_method(error: TiflowError) -> bool:
-    """Whether a master has refused a request because its release does not have it."""
-    return isinstance(error, FailedPrecondition) and "this master runs release" in str(error)
 
 
 OTHER_HOST = (

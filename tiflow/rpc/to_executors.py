@@ -156,8 +156,7 @@ class ExecutorRoutes:
             if isinstance(errors[-1], _TicketEnded):
                 yield ""
         yield from dict.fromkeys((self._relay or self._masters.preferred, *self._masters.addresses))
-        too_old = any(isinstance(error, FailedPrecondition) for error in errors)  # those masters cannot relay
-        if not direct and (too_old or probe.finds(uid, PROBE_S_MAX)):
+        if not direct and probe.finds(uid, PROBE_S_MAX):
             yield ""
 
     def _probe(self, address: str, uid: str, job_uid: int) -> _Probe:
@@ -169,7 +168,7 @@ class ExecutorRoutes:
             return probe
 
     def _ticket(self, uid: str, job_uid: int) -> bytes:
-        """Return b"" if the leader is too old or does not answer. Raises Rejected."""
+        """Return b"" if the leader does not answer. Raises Rejected."""
         if ticket := self._tickets.get((uid, job_uid), b""):
             return ticket
         with self._listing, suppress(FailedPrecondition, Unavailable):

@@ -40,7 +40,7 @@ NICKNAMES = {
 
 
 def normalize(cron: str) -> str:
-    """Return the expression of a new schedule in the form that all releases can read.
+    """Return the expression of a new schedule without a nickname, and with 7 for a Sunday that ends a range.
 
     Raises:
         InvalidArgument: The expression is invalid, or a step is longer than its field.

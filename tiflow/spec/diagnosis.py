@@ -8,7 +8,6 @@ from tiflow.spec.model import Millis
 
 STATUSES: Final = ("fail", "warn", "unknown", "ok")  #: the worst first
 FAIL, WARN, UNKNOWN, OK = STATUSES
-OLD_RELEASE: Final = "it runs an older release"  #: an `error` of `HostInfo`
 NO_MEMORY_CONTROLLER: Final = "the memory controller is missing"
 
 

@@ -4,10 +4,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Literal, TypeAlias, get_args
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.views import JobPage
 
 State: TypeAlias = Literal["Created", "Running", "Pausing", "Paused", "Canceling", "Canceled", "Finished", "Failed"]
 STATES: tuple[State, ...] = get_args(State)
@@ -56,17 +54,6 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
             and (not self.schedule or (id.startswith(self.schedule) and schedule_of(id) == self.schedule))
             and (self.submitted_after_ms or -1) < submitted_at_ms < before_ms
         )
-
-    def apply(self, page: JobPage, limit: int) -> JobPage:
-        """Return the first `limit` matches in the page of a master that is too old to filter."""
-        matches = self.matcher()
-        jobs = tuple(
-            job
-            for job in page.jobs
-            if job.state in (self.state or STATES)
-            and matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms)
-        )
-        return replace(page, jobs=jobs[:limit], next=jobs[limit - 1].uid if len(jobs) > limit else page.next)
 
 
 def parse_states(names: Iterable[str], key: str) -> tuple[State, ...]:

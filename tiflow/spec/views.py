@@ -200,7 +200,6 @@ class JobUpdate(Struct, frozen=True):
     rows: tuple[Ended, ...] = ()
     placed: tuple[Placed, ...] = ()
     executors: tuple[str, ...] = ()  #: addresses of executors that are new to the job; only with `placed`
-    uncommitted: tuple[Ended, ...] = ()  #: successes that are not in the log yet; only on request
 
 
 class PoolInfo(Struct, frozen=True):
@@ -277,7 +276,7 @@ class ScheduleInfo(Struct, frozen=True):
     created_at_ms: Millis  #: time of the creation
     runs: tuple[RunInfo, ...] = ()  #: the latest runs, newest first
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
-    project: str = ""  #: project of its runs; older masters do not send it
+    project: str = ""  #: project of its runs
     follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
     version: str = ""  #: version of the code of a deployed job; "" for other schedules
     function: str = ""  #: MODULE:FUNCTION of a deployed job; "" for other schedules
@@ -437,7 +436,7 @@ class MasterInfo(Struct, frozen=True):
     clock_at_ms: Millis = 0  #: its wall clock when it answered
     master_clocks_ms: dict[str, int] = {}  #: how far the clocks of the other masters are ahead of its own, by address
     executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most
-    format: int = 0  #: newest format of the log that its release supports; 0 if it does not report it
+    format: int = 0  #: newest format of the log that its release supports; 0 if it is unreachable
     finalize_in_ms: int | None = None  #: time left of its ``finalize-after`` during an upgrade; None: never
     #: "required"; "insecure"; until `tiflow cluster require-auth`, "optional" or "old certificate"
     auth: str = ""

@@ -128,12 +128,7 @@ async def _with_specs(call: Call, page: JobPage) -> JobPage:
 async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
     """Return up to `limit` jobs that match. A page that is not the last one may be short."""
     wanted = replace(wanted, type=tuple(OUR_TYPES.get(name, name) for name in wanted.type))
-    try:
-        return await call.ask(api.list_jobs(wanted, limit, before_uid))
-    except InvalidArgument as error:
-        if not api.is_unknown_field(error):
-            raise
-        return wanted.apply(await call.ask(api.ListJobs(PAGE_SIZE_MAX, "", before_uid)), limit)
+    return await call.ask(api.ListJobs(limit, before_uid, wanted))
 
 
 async def submit_job(call: Call) -> Job:

@@ -14,8 +14,6 @@ import pytest
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.cli.main import main
-from tiflow.errors import InvalidArgument
-from tiflow.rpc import api
 
 #: each search takes several requests, and the label `archive=down` finds the archive unavailable
 PATCH = """
@@ -52,24 +50,10 @@ def submit(client: tiflow.Client, id: str, **options: Any) -> tiflow.JobHandle:
     return client.run_command(["true"], id=id, **options)
 
 
-def like_an_old_master(client: tiflow.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    call = client._masters.call
-
-    def refuse_new_fields(request: api.Request[Any], **options: Any) -> Any:
-        if getattr(request, "filter", None) or getattr(request, "uid", 0):
-            raise InvalidArgument("ListJobs: object contains unknown field `filter`")
-        return call(request, **options)
-
-    monkeypatch.setattr(client._masters, "call", refuse_new_fields)
-
-
-@pytest.mark.parametrize("is_old", [False, True])
-def test_filters_find_active_and_archived_jobs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_old: bool):
+def test_filters_find_active_and_archived_jobs(cluster: Cluster):
     client = cluster.client()
     at_ms, before_uid = client.get("old-label").submitted_at_ms, client.get("new-label").uid + 1
     everything = client.list(before_uid=before_uid)
-    if is_old:
-        like_an_old_master(client, monkeypatch)
     cases: list[tuple[dict[str, Any], list[str]]] = [
         ({"project": "red"}, ["new-red", "old-red"]),
         ({"labels": {"team": "a"}}, ["new-label", "old-label", "old-red"]),
@@ -90,14 +74,11 @@ def test_filters_find_active_and_archived_jobs(cluster: Cluster, monkeypatch: py
         assert [job.id for job in paged] == ids, filters
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_uid_protects_a_newer_job_with_the_same_id(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_old: bool):
-    client, id = cluster.client(), f"reused-{is_old}"
+def test_a_uid_protects_a_newer_job_with_the_same_id(cluster: Cluster):
+    client, id = cluster.client(), "reused"
     old = submit(client, id).cancel()
     client.delete(id)
     new = submit(client, id).cancel()
-    if is_old:
-        like_an_old_master(client, monkeypatch)
 
     changes: list[Callable[..., Any]] = [client.cancel, client.pause, client.resume, client.retry, client.delete]
     for change in changes:

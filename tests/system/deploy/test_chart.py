@@ -458,7 +458,7 @@ def test_masters_answer_to_the_names_of_keda_and_the_ingress(installed: Manifest
 
 def test_the_chart_works_as_a_subchart(tmp_path: Path):
     shutil.copytree(CHART, tmp_path / "charts" / "tiflow")
-    dependency = {"name": "tiflow", "version": "*", "condition": "tiflow.enabled"}
+    dependency = {"name": "tiflow", "version": ">=0.0.0-0", "condition": "tiflow.enabled"}
     chart = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]}
     values = {"global": {"imageRegistry": "mirror", "other": 1}, "tiflow": {"enabled": True, "nameOverride": "flow"}}
     for name, content in {"Chart.yaml": chart, "values.yaml": values}.items():

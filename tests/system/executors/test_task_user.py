@@ -38,7 +38,7 @@ def cluster() -> Iterator[Cluster]:
     (made.directory / "key").write_text("secret")
     (made.directory / "key").chmod(0o640)
     for old in (made.data_dir("m1"), made.data_dir("e1") / "logs", made.data_dir("e1") / "results"):
-        old.mkdir(0o755, parents=True)  # as an earlier release has left them
+        old.mkdir(0o755, parents=True)  # as an administrator may create them
     with made:
         yield made
 

@@ -102,9 +102,11 @@ def read(ask: Ask) -> None:
     def ids(**fields: Any) -> list[str]:
         return [job.id for job in ask(api.ListJobs(**fields)).jobs]
 
-    assert ids(limit=1_000, state="created") == [f"waiting-{COPIES - back}" for back in range(1, 1_001)]
+    assert ids(limit=1_000, filter=JobFilter(state=("Created",))) == [
+        f"waiting-{COPIES - back}" for back in range(1, 1_001)
+    ]
     assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
-    assert ids(state="failed") == ["failed"]
+    assert ids(filter=JobFilter(state=("Failed",))) == ["failed"]
     assert ids(filter=JobFilter(q="rare")) == []
     assert ask(api.ClusterStatus()).jobs["Created"] == COPIES + 2
     for id in ("large", f"waiting-{COPIES - 1}"):

@@ -27,8 +27,9 @@ from tests.system.deploy.engine import Failed, Impossible, log, set_time_limit
 from tests.system.deploy.tools import REPOSITORY, TOOLS
 from tests.system.release import machine
 from tests.system.release.machine import HERE, Command, needed, run, try_run
-from tiflow import __version__ as VERSION
+from tiflow import __version__
 
+VERSION: Final = __version__.partition(".dev")[0]  #: a development version cannot be released
 NAME: Final = f"tiflow-{VERSION}"
 CLIENT_WHEEL: Final = f"tiflow_client-{VERSION}-py3-none-any.whl"
 IMAGE: Final = f"tiflow:{VERSION}"
@@ -77,7 +78,8 @@ def commit_copy(checkout: Path) -> None:
         if (REPOSITORY / name).exists():
             (checkout / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(REPOSITORY / name, checkout / name, follow_symlinks=False)
-    release.replace(checkout / "CHANGELOG.md", r"^## Unreleased\n(?:(?!## ).*\n)*", "")
+    release.replace(checkout / "CHANGELOG.md", r"^## Unreleased\n(?:(?!## ).*\n)*", f"## {VERSION} - 2030-01-31\n")
+    release.replace(checkout / "tiflow/__init__.py", r"^__version__ = .*", f'__version__ = "{VERSION}"')
     run("git", "init", cwd=checkout)
     run("git", "add", "--all", cwd=checkout)
     run("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "-m", "release", cwd=checkout)

@@ -38,6 +38,7 @@ def test_changes_must_be_committed(file: str):
     [
         ("1.2.4", RELEASED, "no section for 1.2.4: list its changes under `## 1.2.4 - 2"),
         ("1.2.3", f"## Unreleased\n\n### Added\n\n- More.\n\n{RELEASED}", "has changes under `## Unreleased`"),
+        ("1.2.3.dev0", RELEASED, '"1.2.3.dev0" in tiflow/__init__.py: must be three numbers'),
         ("1.2.3rc1", RELEASED, '"1.2.3rc1" in tiflow/__init__.py: must be three numbers'),
     ],
 )

@@ -164,7 +164,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
     bodies = {name: body for name, body in bodies.items() if not name.endswith("Blobs")}  # see test_blob_rights
     mixed = (  # one field names an object of the caller, and the other one does not
-        api.WatchJob(own.id, job.uid, uncommitted=True),
+        api.WatchJob(own.id, job.uid),
         api.RerunLost(own.id, job.uid, 0, 0),
         api.GetCheckpoint(api.Holder(own.id, job.uid, "", 9), "key"),
         api.ContinueJob(replace(spec, id="new", project="blue"), job.id, "t", 1),

@@ -1,15 +1,21 @@
 """Tests of this release together with a simulated next release, which has a new field and a higher limit."""
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from signal import SIGTERM
+from threading import Event
 
 import pytest
 
-from tests.support.cluster import Cluster
+import tiflow
+from tests.support.cluster import Cluster, eventually
 from tests.system.upgrade.releases import changed, cli, lead, patch
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
+from tiflow.sched.state.commands import FORMAT
 
 NEXT = (
     ("sched/state/commands.py", r"^FORMAT: Final = (\d+)", "FORMAT: Final = 99"),
@@ -23,6 +29,11 @@ NEXT = (
 )
 #: edits so that handlers set a field of the state that this release does not have
 STATE = (
+    (
+        "sched/state/model.py",
+        r"^from tiflow\.spec\.record import Record",
+        "from typing import Annotated\nfrom tiflow.spec.record import Record, Since",
+    ),
     (
         "sched/state/model.py",
         r"^    spec_bytes: int = 0\b",
@@ -43,20 +54,29 @@ assert [job.seen for job in machine.state.jobs.values()] == [0, 7][: int(sys.arg
 sys.stdout.buffer.write(b"".join(machine.snapshot()))
 """
 GROUPS = 150
+HOUR_MS = 3_600_000
+OFTEN = "import tiflow.master.leader.term as leader; leader.MARK_EVERY_S = 0.5"
+LATER = "from tiflow.base.clock import SystemClock as C; now = C.now_ms; C.now_ms = lambda self: now(self) + {ms}"
+
+
+@pytest.fixture(scope="module")
+def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return changed(tmp_path_factory.mktemp("next"), *NEXT, *STATE)
 
 
 def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
-    new_cluster: Callable[..., Cluster], tmp_path: Path
+    new_cluster: Callable[..., Cluster], tmp_path: Path, next_release: Path
 ):
-    newer = changed(tmp_path / "next", *NEXT)
-    cluster = new_cluster(masters=3, executors=1, patches={"m3": patch(newer)})
+    cluster = new_cluster(masters=3, executors=1, patches={"m3": patch(next_release)})
     large = tmp_path / "large.toml"
     large.write_text("".join(f'[[group]]\nname = "g{number}"\nargv = ["true"]\n' for number in range(GROUPS)))
 
     lead(cluster, "m3")
     cluster.client().run_command(["true"], id="plain")
     # directly to the leader, because an older follower would reject it
-    submitted = cli(newer, "--master-addrs", cluster.addresses["m3"], "job", "submit", str(large), "--id", "large")
+    submitted = cli(
+        next_release, "--master-addrs", cluster.addresses["m3"], "job", "submit", str(large), "--id", "large"
+    )
     assert submitted.returncode == 0, submitted.stderr
     lead(cluster, "m1")
 
@@ -66,9 +86,9 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     assert not cluster.crashed()
 
 
-def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(tmp_path: Path):
+def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(next_release: Path):
     """Otherwise an older master could not read the snapshot, and the states would differ."""
-    program = f"{patch(changed(tmp_path / 'next', *NEXT, *STATE))}\n{APPLY}"
+    program = f"{patch(next_release)}\n{APPLY}"
 
     def snapshot(jobs: int) -> bytes:
         return subprocess.run([sys.executable, "-c", program, str(jobs)], capture_output=True, check=True).stdout
@@ -78,3 +98,102 @@ def test_new_fields_of_the_state_are_set_only_when_all_masters_support_them(tmp_
     assert list(older.state.jobs) == ["a"]
     with pytest.raises(UnreadableEntry, match="needs a newer tiflow"):
         older.restore(snapshot(2))
+
+
+def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., Cluster], next_release: Path):
+    cluster = new_cluster(masters=3, executors=2, patches=dict.fromkeys(("m1", "m2", "m3"), OFTEN))
+    stop = Event()
+    with ThreadPoolExecutor() as pool:
+        submitted = pool.submit(load, cluster.client(), stop)
+        try:
+            for release in (f"{patch(next_release)}\n{OFTEN}", OFTEN):
+                for name in cluster.masters:
+                    restart(cluster, name, release)
+                    lead(cluster, name)
+                    known = newest_mark(cluster)
+                    eventually(lambda known=known: newest_mark(cluster) > known, within_s=30)
+                    assert cluster.client().cluster_status().format == FORMAT
+                cluster.client().raft_snapshot()  # the other release has to read it
+        finally:
+            stop.set()
+    client = cluster.client()
+    assert {client.wait(id, timeout_s=60).state for id in submitted.result()} == {"Finished"}
+    assert not cluster.crashed()
+
+
+def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
+    new_cluster: Callable[..., Cluster], next_release: Path
+):
+    cluster = new_cluster(masters=3, executors=0)
+    client, last = cluster.client(), cluster.addresses["m3"]
+    eventually(lambda: client.cluster_status().revision)
+    for name in ("m1", "m2"):
+        restart(cluster, name, patch(next_release))
+    for leader in ("m3", "m1"):
+        lead(cluster, leader)
+        eventually(lambda: f"finalized: master {last} runs an older release;" in refusal_to_finalize(client))
+    cluster.kill("m3", SIGTERM)
+    eventually(lambda: f"finalized: master {last} is unreachable;" in refusal_to_finalize(client))
+    cluster.patch("m3", patch(next_release))
+    cluster.restart("m3")
+    eventually(lambda: "finalize-upgrade`, or wait 23h59m" in cluster.cli("cluster", "status").stdout, within_s=30)
+
+    eventually(lambda: "uses format 99" in cluster.cli("cluster", "finalize-upgrade").stdout)
+
+    assert (client.cluster_status().upgrade, client.finalize_upgrade()) == (None, 99)
+    restart(cluster, "m3", "")
+    assert cluster.wait_exit("m3") == 5
+    assert re.search("upgrade it|needs a newer tiflow", cluster.log("m3").splitlines()[-1])
+
+
+def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
+    new_cluster: Callable[..., Cluster], next_release: Path
+):
+    """With a single master, no process of the new release sees the downgrade."""
+    cluster = new_cluster(masters=1, executors=0)
+
+    def hours_left(at_hour: int) -> int:
+        restart(cluster, "m1", f"{patch(next_release)}\n{LATER.format(ms=at_hour * HOUR_MS)}")
+        cluster.wait_leader()
+        upgrade = cluster.client().cluster_status().upgrade
+        return round(upgrade.finalize_in_ms / HOUR_MS) if upgrade else 0
+
+    eventually(lambda: cluster.client().cluster_status().revision)
+    assert [hours_left(0), hours_left(10), hours_left(20)] == [24, 14, 4]
+    restart(cluster, "m1", "")
+    cluster.wait_leader()
+    assert [hours_left(30), hours_left(54)] == [24, 0]
+    eventually(lambda: cluster.client().cluster_status().format == 99)
+
+
+def restart(cluster: Cluster, name: str, release: str) -> None:
+    cluster.patch(name, release)
+    cluster.kill(name, SIGTERM)
+    cluster.restart(name)
+
+
+def refusal_to_finalize(client: tiflow.Client) -> str:
+    """Return the error of a finalization that must fail; "" if the leader has not seen a newer master yet."""
+    try:
+        assert client.finalize_upgrade() == FORMAT, "the upgrade was finalized"
+    except tiflow.FailedPrecondition as error:
+        return str(error)
+    return ""
+
+
+def load(client: tiflow.Client, stop: Event) -> list[str]:
+    """Submit jobs until `stop` is set. Return their ids."""
+    ids = []
+    while not stop.is_set():
+        ids.append(client.run_command(["true"], count=20).id)
+        client.wait(ids[-1], timeout_s=60)
+    return ids
+
+
+def newest_mark(cluster: Cluster) -> int:
+    """Return the newest revision for which all masters have reported a digest, or 0. The digests must be equal."""
+    masters = cluster.client().raft_status()
+    assert not any(master.differs for master in masters), masters
+    newest = max(set.intersection(*(set(dict(master.marks)) for master in masters)), default=0)
+    assert not newest or len({dict(master.marks)[newest] for master in masters}) == 1, masters
+    return newest

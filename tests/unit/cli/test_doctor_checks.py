@@ -14,7 +14,7 @@ from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.metrics import Histogram
 from tiflow.master.api.hosts import HostService
-from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.masking import masked, masked_text
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
 
@@ -51,7 +51,7 @@ def host(**fields: object) -> dict[str, object]:
         (host(certificate_end_ms=NOW_MS - 9), "fail certificate e1"),
         ({"executor_hosts": (HostInfo("e1", error="connection refused"),)}, "fail ports e1"),
         ({"master_hosts": (HostInfo("m1", fsync_ms=250),)}, "warn fsync m1"),
-        ({"master_hosts": (HostInfo("m1", error=OLD_RELEASE),)}, "unknown machines m1"),
+        ({"master_hosts": (HostInfo("m1", error="connection refused"),)}, "unknown machines m1"),
         ({"masters": (replace(M1, master_clocks_ms={"b:1": -900}), M2)}, "warn clock m2"),
         ({"masters": (replace(M1, peers=(PeerInfo("b:1", 0, 0, False, None),)), M2)}, "fail peers m2"),
         ({"masters": (M1, replace(M2, auth="insecure"))}, "warn security m2"),

@@ -203,7 +203,7 @@ class FakeMaster:
         return self.executors
 
     def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
-        fail(context, FailedPrecondition("method ReadExecutor not found"))  # like an older master
+        fail(context, FailedPrecondition("method ReadExecutor not found"))
 
     def raft_status(self, request: api.RaftStatus, context: Any) -> list[MasterInfo]:
         self.enter(request, context)

@@ -26,8 +26,6 @@ from tiflow.spec.packs import Entry
 
 
 class Hashes:
-    is_available = True
-
     def add(self, *parts: bytes, name: str = "") -> Blob:
         return Blob(hashlib.sha256(data := b"".join(parts)).hexdigest(), len(data))
 

@@ -85,6 +85,7 @@ class FakeLeader(SessionsServicer):
             self.event_seqs.clear()  # a new incarnation counts from 1
         welcome = pb.Welcome(
             cluster_id="c1",
+            histories=[pb.History(id="c1")],
             incarnation=hello.incarnation or self.incarnation,
             term=self.term,
             ttl_ms=self.ttl_ms,

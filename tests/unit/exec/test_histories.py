@@ -63,7 +63,7 @@ def test_a_crash_at_any_step_mixes_nothing(tmp_path: Path, monkeypatch: pytest.M
         assert join(directory, "a", after) == {11: after[-1][0]}
 
 
-def test_the_data_of_an_older_release_stays_in_use_but_a_damaged_record_is_an_error(tmp_path: Path):
+def test_data_without_a_record_stays_in_use_but_a_damaged_record_is_an_error(tmp_path: Path):
     join(tmp_path, "a", A, 11)
     (tmp_path / "histories.json").write_bytes(bytes(50))
     with pytest.raises(FailedPrecondition, match=r"histories\.json is damaged"):

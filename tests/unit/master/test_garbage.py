@@ -138,7 +138,7 @@ async def stage() -> AsyncIterator[Stage]:
 
 
 async def submit(stage: Stage, id: str, **fields: Any) -> None:
-    """Submit a job without validation, like a master of an earlier release."""
+    """Submit a job without validation, like a leader whose release has other rules."""
     group = GroupSpec(id, Command(("true",)), **fields)
     await stage.proposer.propose(SubmitJob(JobSpec(id, (group,)), id, stage.proposer.now_ms(), spec_bytes=1))
     stage.leader.wake()

@@ -1,17 +1,14 @@
 """Backlogs from measured run times, and results before their commit."""
 
 import pytest
-from msgspec import msgpack
-from msgspec.structs import replace
 
 from tiflow.master.leader.dispatch import assignment
 from tiflow.master.leader.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TaskTimes
-from tiflow.master.leader.watchers import Watchers
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state import commands
 from tiflow.sched.state.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvent, TaskEvents
-from tiflow.spec.model import GroupSpec, JobSpec, KeptResult, Python
+from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 
 class Stage:
@@ -73,19 +70,3 @@ def test_a_job_of_one_task_has_a_backlog_while_its_function_is_short_in_other_jo
         assert assignment(stage.state, placement).tentative
         stage.apply(stage.events(TaskEvent(placement.id, 0, 1, "released")))
     assert stage.backlog(waiting) == 0
-
-
-def test_only_results_that_the_log_will_accept_are_passed_on_before_their_commit(stage):
-    placement, watchers = stage.place(stage.submit(2), 2), Watchers()
-    ended = TaskEvent(placement.id, 0, 1, "succeeded", msgpack.encode([b"r"]))
-    good = replace(ended, start=1, stop=2)
-    stage.apply(stage.events(ended))
-    large = msgpack.encode([KeptResult(1_000, "0" * 64)])
-    others = [ended, replace(good, kind="failed"), replace(good, stop=3), replace(good, results=large)]
-
-    with watchers.uncommitted(placement.uid) as rows:
-        watchers.offer(stage.state, stage.events(*others))
-        watchers.offer(stage.state, replace(stage.events(good), incarnation=99))
-        assert rows == []
-        watchers.offer(stage.state, stage.events(good))
-        assert [(row.start, row.results) for row in rows] == [(1, good.results)]

@@ -1,4 +1,4 @@
-"""When an upgrade is finalized automatically. tests/system/upgrade has the tests with the previous release."""
+"""When an upgrade is finalized automatically. tests/system/upgrade has the tests with a simulated next release."""
 
 import pytest
 

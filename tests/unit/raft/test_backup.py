@@ -1,12 +1,13 @@
 """Backups of stopped members, and members restored from them."""
 
 import shutil
+import zlib
 
 import pytest
 
 from tests.unit.raft.conftest import History, until
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from tiflow.raft.backup import Backup, load, newest, read_member, restore, save
+from tiflow.raft.backup import MAGIC, Backup, load, newest, read_member, restore, save
 from tiflow.raft.network.handshake import PROTOCOL, Greeting, pb, refusal
 from tiflow.raft.storage.identity import read_identity
 
@@ -123,12 +124,22 @@ async def test_invalid_backup_files_are_refused_with_their_path(tmp_path):
     path = tmp_path / "file"
     save(backup(), path)
     data = path.read_bytes()
-    for damaged in (b"", b"TIFBAK01", data[:-1], data[:20] + bytes([data[20] ^ 1]) + data[21:], b"x" * 100):
+    for damaged in (b"", MAGIC, data[:-1], data[:20] + bytes([data[20] ^ 1]) + data[21:], b"x" * 100):
         path.write_bytes(damaged)
         with pytest.raises(InvalidArgument, match=str(path)):
             load(path)
     with pytest.raises(InvalidArgument, match="cannot be read"):
         load(tmp_path / "none")
+
+
+async def test_a_backup_of_a_development_version_is_refused(tmp_path):
+    path = tmp_path / "file"
+    save(backup(), path)
+    data = b"TIFBAK01" + path.read_bytes()[len(MAGIC) : -4]
+    path.write_bytes(data + zlib.crc32(data).to_bytes(4, "little"))
+
+    with pytest.raises(InvalidArgument, match="file: was written by a development version"):
+        load(path)
 
 
 async def test_the_newest_log_of_a_majority_is_selected():

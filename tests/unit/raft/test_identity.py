@@ -1,4 +1,4 @@
-import json
+import zlib
 from random import Random
 
 import pytest
@@ -94,15 +94,18 @@ def test_every_flipped_bit_is_detected(tmp_path):
             read_identity(tmp_path)
 
 
-async def test_the_identity_of_an_older_release_gets_a_checksum(make_cluster):
+@pytest.mark.parametrize("checksum", ["", ',"checksum":"CRC"'])
+async def test_the_directory_of_a_development_version_is_refused_and_left_unchanged(make_cluster, checksum):
     cluster = make_cluster(names=["m1"])
     await cluster.start()
     await cluster.stop()
-    path = cluster.directory / "m1" / "identity.json"
-    fields = json.loads(path.read_text())
-    checksum = fields.pop("checksum")
-    path.write_text(json.dumps(fields))
+    directory = cluster.directory / "m1"
+    fields = '"cluster_id":"c0","may_vote":true,"members":["m1"],"name":"m1","origin":"","term_floor":0'
+    crc = zlib.crc32(f"{{{fields}}}".encode())
+    (directory / "identity.json").write_text("{" + fields + checksum.replace("CRC", f"{crc:08x}") + "}")
+    before = {path: path.read_bytes() for path in directory.iterdir()}
 
-    await cluster.start()
+    with pytest.raises(FailedPrecondition, match=r"m1: was written by a development version.*empty data directories"):
+        await cluster.start()
 
-    assert json.loads(path.read_text()) == fields | {"checksum": checksum}
+    assert {path: path.read_bytes() for path in directory.iterdir()} == before

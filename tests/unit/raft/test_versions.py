@@ -28,10 +28,10 @@ def hello(**changed):
     [
         ((2, 3), (3, 4), None),  # during an upgrade: both support 3
         ((2, 3), (1, 2), None),
-        ((2, 3), (0, 3), None),  # without an oldest version, only one is supported
+        ((2, 3), (3, 3), None),
         ((2, 3), (4, 5), "m2 supports protocol 4 to 5, m1 supports 2 to 3; upgrade m1"),
-        ((2, 3), (0, 4), "m2 supports protocol 4, m1 supports 2 to 3; upgrade m1"),
-        ((2, 3), (0, 1), "m2 supports protocol 1, m1 supports 2 to 3; upgrade m2"),
+        ((2, 3), (4, 4), "m2 supports protocol 4, m1 supports 2 to 3; upgrade m1"),
+        ((2, 3), (1, 1), "m2 supports protocol 1, m1 supports 2 to 3; upgrade m2"),
         ((3, 3), (1, 2), "m2 supports protocol 1 to 2, m1 supports 3; upgrade m2"),
     ],
 )
@@ -49,6 +49,9 @@ class NewerServer(raft_pb2_grpc.RaftServicer):
 
     def __init__(self, members):
         self.members = members
+
+    async def Introduce(self, _, context):
+        return pb.Introduction()
 
     async def Stream(self, _, context):
         await context.read()

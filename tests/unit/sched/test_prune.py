@@ -140,7 +140,6 @@ def test_the_oldest_jobs_are_pruned_first_and_after_their_retention(
 
 
 def test_pruning_reduces_the_state_and_the_snapshot(cluster: Cluster):
-    cluster.limit(clients_max=1, archived_ids_max=1)
     empty = len(b"".join(cluster.machine.snapshot()))
     for number in range(60):
         finished(cluster, f"j{number}", count=4, results=b"\x94\xc4\x64" + b"r" * 100)
@@ -153,7 +152,7 @@ def test_pruning_reduces_the_state_and_the_snapshot(cluster: Cluster):
     state = cluster.state
     for table in ("jobs", "groups", "results", "ended", "events", "job_ids", "finished"):
         assert not getattr(state, table), table
-    assert len(b"".join(cluster.machine.snapshot())) < empty + 500
+    assert len(b"".join(cluster.machine.snapshot())) < empty + 60 * 70, "only the id and the token of each job remain"
 
 
 def test_a_replica_that_starts_from_a_snapshot_has_the_same_state(cluster: Cluster):

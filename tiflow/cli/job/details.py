@@ -16,7 +16,7 @@ from tiflow.cli.names import JOB
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, print_fields, print_table, span, when
 from tiflow.cli.several import for_each
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.errors import NotFound
 
 if TYPE_CHECKING:
     from tiflow.cli.job.records import JobDescription
@@ -80,7 +80,7 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
 
 def _first_failed(client: "Client", info: "JobInfo") -> "TaskInfo | None":
     for group in [one for one in info.groups if one.failed and not (info.long_running or info.durable)][:1]:
-        with suppress(InvalidArgument, FailedPrecondition, NotFound):  # older masters; a pool has dropped the group
+        with suppress(NotFound):  # a pool has dropped the group
             return next(iter(client.tasks(info.id, group=group.name, state="failed", limit=1)), None)
     return None
 

@@ -11,7 +11,6 @@ from tiflow.cli.job.text import cell, task_name
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, note
 from tiflow.cli.several import for_each_titled
-from tiflow.errors import FailedPrecondition
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -45,11 +44,7 @@ def _show(job_id: str, found: "JobErrors") -> None:
 
 def summary(client: "Client", info: "JobInfo") -> Iterator[str]:
     """Yield the lines with which `job run` ends if tasks have failed."""
-    try:
-        shown = client.errors(info.id).errors[:SHOWN_ERRORS]
-    except FailedPrecondition:  # masters of the previous release
-        yield from (f"{one.group}/{one.index}: {one.error}" for one in client.failures(info.id, limit=SHOWN_ERRORS))
-        return
+    shown = client.errors(info.id).errors[:SHOWN_ERRORS]
     for one in shown:
         (task,) = client.tasks(info.id, group=one.group, start=one.index, limit=1)
         item = f" ({cell(task.item)})" if task.item else ""

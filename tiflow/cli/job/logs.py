@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -114,8 +113,7 @@ def _first_failed(client: "Client", info: "JobInfo", group: str) -> "list[TaskIn
     groups, found = groups_of(info, group), []
     total, failed = sum(one.total for one in groups), sum(one.failed for one in groups)
     if total > 1 and failed:
-        with suppress(InvalidArgument):  # masters of the previous release
-            found = list(islice(each_task(client, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
+        found = list(islice(each_task(client, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
     if len(found) == 1:
         note(f"output of failed task {task_name(found[0])}, one of {total} tasks; choose another with --task")
     elif found:

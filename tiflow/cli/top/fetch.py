@@ -19,7 +19,7 @@ from tiflow.cli.top.state import (
     with_page,
     with_snapshot,
 )
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Throttled, TiflowError, Unavailable
+from tiflow.errors import InvalidArgument, NotFound, Throttled, TiflowError, Unavailable
 from tiflow.spec.health import diagnose
 from tiflow.spec.views import JobInfo
 
@@ -141,8 +141,7 @@ class Fetcher:
     def _read_job(self, page: Page, post: Callable[..., None], left: threading.Event) -> bool:
         job = self._client.get(page.name)
         post(with_page, job=job, status="")
-        with suppress(FailedPrecondition):  # masters of the previous release
-            post(with_page, errors=self._client.errors(job.id) if job.failed else None)
+        post(with_page, errors=self._client.errors(job.id) if job.failed else None)
         return False
 
     def _read_log(self, page: Page, post: Callable[..., None], left: threading.Event) -> bool:
@@ -192,8 +191,8 @@ def _pause_s(began_s: float) -> float:
 
 def _interesting_task(client: "Client", job: JobInfo) -> tuple[str, int]:
     """Return a task with the most frequent error, else one that runs, else the first."""
-    with suppress(FailedPrecondition):  # masters of the previous release
-        for error in client.errors(job.id).errors if job.failed else ():
+    if job.failed:
+        for error in client.errors(job.id).errors:
             return error.group, error.index
     for task in client.tasks(job.id, limit=1):
         return task.group, task.index

@@ -12,13 +12,12 @@ from msgspec import Struct
 from tiflow.base.clock import proven_offset_ms
 from tiflow.base.values import address_host, address_port, format_address, is_local_address
 from tiflow.client.doctor.machine import Machine
-from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.host import host_info
-from tiflow.rpc.status import is_unknown_method
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
-from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo
 
 CONTACT_S = 3.0  #: time limit for a master's own status
@@ -95,7 +94,7 @@ def ask(
             channel.refused_s = 0
             return channel.call(request)
     except TiflowError as error:
-        return FailedPrecondition(OLD_RELEASE) if is_unknown_method(error) else error
+        return error
 
 
 def at_once(calls: Mapping[K, Callable[[], T]], timeout_s: float = 60.0) -> dict[K, T]:

@@ -6,14 +6,13 @@ from tiflow.base.terminal import size
 from tiflow.base.values import OFFSET_MS_MAX, show_offset
 from tiflow.client.doctor.facts import Facts
 from tiflow.client.doctor.results import CLIENT, EXECUTOR, MACHINE, MASTER, Result
-from tiflow.spec.diagnosis import FAIL, OK, OLD_RELEASE, UNKNOWN, WARN, HostInfo
+from tiflow.spec.diagnosis import FAIL, OK, UNKNOWN, WARN, HostInfo
 
 CLOCK_FAIL_MS = 60_000  #: new certificates are refused, and schedules are off by a whole minute
 DISK_WARN_BYTES = 1 << 30
 FSYNC_WARN_MS, FSYNC_FAIL_MS = 100, 1_000  #: as the alert TiflowSlowDisk; longer than an election timeout
 FILES_MIN = 4_096  #: a master with fewer cannot serve a few thousand connections
 FILES_WARN, FILES_FAIL = 0.8, 0.95  #: shares of the limit
-_UPGRADE = "upgrade it; until then, run `tiflow doctor --data-dir DIR` on its machine"
 
 
 def time_left(ms: int) -> str:
@@ -37,8 +36,8 @@ def _status(*, fails: bool, warns: bool) -> str:
 def machines(facts: Facts) -> Iterator[Result]:
     """Say which machines the other checks lack."""
     for kind, host in _hosts(facts):
-        if host.error == OLD_RELEASE or (host.error and kind == MASTER):
-            remedy = _UPGRADE if host.error == OLD_RELEASE else "run `tiflow doctor` again"
+        if host.error and kind == MASTER:
+            remedy = "run `tiflow doctor` again"
             yield Result("machines", UNKNOWN, f"not checked: {host.error}", remedy, kind, host.name)
     if error := facts.executor_hosts_error:
         yield Result("machines", UNKNOWN, f"not checked: the master cannot ask them: {error}", "", EXECUTOR)
@@ -54,17 +53,17 @@ def clock(facts: Facts) -> Iterator[Result]:
     up = [master for master in facts.masters if master.reachable]
     if not up:
         return
-    reference = max(up, key=lambda master: (bool(master.clock_at_ms), master.role == "leader", master.term))
+    reference = max(up, key=lambda master: (master.role == "leader", master.term))
     title = "the leader" if reference.role == "leader" else reference.name
     for master in up:
         offset_ms = 0 if master is reference else reference.master_clocks_ms.get(master.address)
-        if offset_ms is None or not master.clock_at_ms:
-            why = "the masters have not compared their clocks yet" if master.clock_at_ms else OLD_RELEASE
+        if offset_ms is None:
+            why = "the masters have not compared their clocks yet"
             yield Result("clock", UNKNOWN, why, "", MASTER, master.name)
         elif len(up) > 1:
             yield compare(MASTER, master.name, offset_ms, title)
     for executor in facts.executors or ():
-        if executor.connected and reference.clock_at_ms and reference.role == "leader":
+        if executor.connected and reference.role == "leader":
             yield compare(EXECUTOR, executor.name, executor.clock_offset_ms, title)
     if offsets := [(abs(one.clock_ms), one.clock_ms) for one in facts.contacts if one.clock_ms is not None]:
         yield compare(CLIENT, "", min(offsets)[1], "the masters")  # a master with a wrong clock is reported above
@@ -145,7 +144,7 @@ def cgroups(facts: Facts) -> Iterator[Result]:
 def ports(facts: Facts) -> Iterator[Result]:
     remedy = "open this port for the masters, or correct advertise-addr; logs and large results need it"
     for host in facts.executor_hosts:
-        if host.error in ("", OLD_RELEASE):
+        if not host.error:
             yield Result("ports", OK, "reachable from a master", "", EXECUTOR, host.name)
         else:
             text = f"a master cannot reach {host.address}: {host.error}"

@@ -77,8 +77,8 @@ def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int
 
 
 def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int, str]]:
-    """Return group, index, attempt and directory of the attempts of a job that have output files. Tasks of earlier
-    releases may have made other directories with any name, and any task a link in place of its directory."""
+    """Return group, index, attempt and directory of the attempts of a job that have output files. Other names and
+    links are skipped, because a task without a sandbox can create them."""
     found = []
     for path in Path(data_dir, "files", str(job_uid)).glob("*/*"):
         index, _, attempt = path.name.partition(".")

@@ -43,7 +43,7 @@ class Histories:
         """Leave only the data of this cluster in use. Return the uids of the jobs that were set aside.
 
         `replaces` is the id of a lost cluster whose database this one has taken over."""
-        if not lineage or self._joined == (cluster_id, lineage):  # older leaders send no lineage
+        if self._joined == (cluster_id, lineage):
             return []
         joined, record = (cluster_id, lineage), self._read()
         known = record.lineages if record else {}
@@ -52,7 +52,7 @@ class Histories:
         new = _Record(cluster_id, known | {cluster_id: lineage})
         # in this order, a crash leaves no data in use that the record assigns to the wrong history
         uids = self._set_aside(known[record.cluster_id], lineage) if record else []
-        if record is None:  # the data of an older release belongs to the first cluster
+        if record is None:  # data without a record belongs to the first cluster that the executor joins
             with suppress(OSError):  # with a full disk, the executor must join so that jobs can be deleted
                 write_file(self._path, msgspec.json.encode(new))
         elif new != record:
@@ -109,6 +109,6 @@ def _owner(lineage: Lineage, uid: int) -> str:
 
 
 def _rename(directory: str, old: str, new: str) -> None:
-    if os.path.lexists(target := f"{directory}/{new}"):  # tasks of earlier releases could create any name
+    if os.path.lexists(target := f"{directory}/{new}"):  # possible after the record was removed
         os.rename(target, f"{target}.{os.urandom(4).hex()}")
     os.rename(f"{directory}/{old}", target)

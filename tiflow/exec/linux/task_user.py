@@ -188,13 +188,7 @@ def _divide(data_dir: str) -> None:
     for path in (f"{data_dir}/{name}" for name in _OF_EXECUTOR):
         with contextlib.suppress(OSError):  # missing, or with a path that is too long
             status = os.lstat(path)
-            # tasks of earlier releases owned their results and files. `take` begins at the top, so a mark tells
-            # whether it has finished
-            mark = f"{path}.converting"
-            if status.st_uid != os.geteuid() or os.path.exists(mark):
-                with contextlib.suppress(OSError):  # a full disk
-                    os.close(os.open(mark, os.O_CREAT | os.O_WRONLY, 0o600))
+            if status.st_uid != os.geteuid():  # the executor ran as another user before, maybe as the user of tasks
                 take(path)
-                os.unlink(mark)
             elif status.st_mode & 0o077:
                 os.chmod(path, status.st_mode & 0o700)

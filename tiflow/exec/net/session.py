@@ -104,8 +104,8 @@ async def _connected_or_failed(channel: grpc.aio.Channel) -> None:
 
 
 def _is_same_place(old: pb.Hello, new: Identity) -> bool:
-    """Whether the start of this executor proves that the old one has exited. Older releases have no location."""
-    return old.location == new.location if old.location else old.address == new.address
+    """Whether the start of this executor proves that the old one has exited."""
+    return old.location == new.location
 
 
 class Session:
@@ -568,8 +568,8 @@ class Session:
                 raise _Disconnect("unexpected message")
 
     def _compare_clock(self, leader_ms: int, sent: float) -> None:
-        """`leader_ms` is the leader's clock at some time since `sent`; 0: an older release does not send it."""
-        ahead_ms = SystemClock().now_ms() - leader_ms if leader_ms else 0
+        """`leader_ms` is the leader's clock at some time since `sent`."""
+        ahead_ms = SystemClock().now_ms() - leader_ms
         self._clock_offset_ms = proven_offset_ms(ahead_ms - (now() - sent) * 1_000, ahead_ms)
 
     def _assign(self, messages: Iterable[pb.Assignment]) -> None:

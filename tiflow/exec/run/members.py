@@ -15,7 +15,7 @@ import grpc
 import structlog
 from msgspec import Struct
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
+from tiflow.errors import InvalidArgument, NotFound, Unauthenticated, Unavailable
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.data.results import Keeper
@@ -43,7 +43,7 @@ from tiflow.framework.port import (
 from tiflow.framework.types import preset_entries
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_calls import TICKET, address_of
+from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.masters import Masters
 from tiflow.rpc.status import from_rpc_error
 from tiflow.rpc.to_peers import Channels
@@ -378,11 +378,7 @@ class Members:
         """Return the address of a member's executor, and a ticket. Raises NotFound if the member has ended or does
         not exist, Unavailable if it is waiting for an executor."""
         _, group, index = key
-        try:
-            return await self.masters.call(api.FindMember(_holder(slot), group, index))
-        except FailedPrecondition:  # the leader has an older release
-            tasks = await self.masters.call(api.ListTasks(slot.run.assignment.job_id, group, index, 1))
-            return address_of(group, tasks), b""
+        return await self.masters.call(api.FindMember(_holder(slot), group, index))
 
     # ---- requests of other executors and of masters to members here
 

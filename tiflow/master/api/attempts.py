@@ -164,9 +164,7 @@ class AttemptService:
                     )
                     answers[name] = reply.data
                 except grpc.RpcError as error:
-                    is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
-                    why = "has an older release" if is_old else f"does not answer at {address} ({error.code().name})"
-                    missing[name] = f"executor {name} {why}"
+                    missing[name] = f"executor {name} does not answer at {address} ({error.code().name})"
 
         def decode() -> list[Attempt]:
             found = []

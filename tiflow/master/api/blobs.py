@@ -130,9 +130,6 @@ class BlobService:
 
     async def renew_leases(self, request: api.RenewLeases, caller: Caller) -> Sequence[str]:
         catalog, now_s = self._keeper.catalog, monotonic()
-        sessions = () if request.renew or request.end else self._reader.leader.sessions.values()
-        if old := next((session.name for session in sessions if not session.machine), ""):
-            raise FailedPrecondition(f"executor {old} has an older release; upgrade it")
         for id in request.end:
             catalog.end_lease(id, now_s)
         for id in request.renew:

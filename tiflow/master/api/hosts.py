@@ -26,7 +26,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Credentials, Tls, open_aio_channel
-from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.masking import masked_settings
 
 ANSWER_S = 2.0
@@ -124,5 +124,4 @@ class HostService:
 
 
 def _why(failure: grpc.RpcError) -> str:
-    error = from_rpc_error(failure, write=False)
-    return OLD_RELEASE if isinstance(error, FailedPrecondition) else str(error)[:300]
+    return str(from_rpc_error(failure, write=False))[:300]

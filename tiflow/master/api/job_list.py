@@ -18,7 +18,7 @@ from tiflow.rpc import api
 from tiflow.sched.query.tasks import job_type
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JOB_TERMINAL
-from tiflow.spec.job_filter import STATES, JobFilter, parse_states
+from tiflow.spec.job_filter import STATES, JobFilter
 from tiflow.spec.views import JobInfo, JobPage
 
 LIST_MAX = 1_000
@@ -33,9 +33,7 @@ async def list_jobs(
 ) -> JobPage:
     """Return the newest jobs first. With a filter or with the `projects` of a caller, a page that is not the last one
     may be short. Raises InvalidArgument."""
-    wanted, warning = request.filter or JobFilter(), ""
-    if request.state:
-        wanted = replace(wanted, state=parse_states([request.state], "state"))
+    wanted, warning = request.filter, ""
     if projects:
         wanted = replace(wanted, project=tuple(name for name in wanted.project or projects if name in projects))
         if not wanted.project:

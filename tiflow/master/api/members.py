@@ -179,7 +179,8 @@ class FrameworkService:
         if request.group.count != 1:  # the limit of groups then limits the workers, which the leader lists often
             raise InvalidArgument(f"count = {request.group.count}: must be 1; start each worker with its own name")
         group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
-        await self._proposer.propose(_numbered(StartWorkers(request.uid, request.attempt, group), request))
+        command = StartWorkers(request.uid, request.attempt, group)
+        await self._proposer.propose(AskOnce(request.number, request.settled, command))
         leader.wake()
 
     async def stop_workers(self, request: api.StopWorkers, caller: Caller) -> None:
@@ -187,7 +188,7 @@ class FrameworkService:
         command = StopWorkers(
             request.uid, request.attempt, request.group, request.start, request.stop, request.forget
         )
-        gone = await self._proposer.propose(_numbered(command, request))
+        gone = await self._proposer.propose(AskOnce(request.number, request.settled, command))
         leader.orders.revoke_tasks(request.uid, request.group)
         if gone and request.forget:
             leader.members.forget(request.uid, request.group)
@@ -230,10 +231,3 @@ class FrameworkService:
         if self._jobs.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
         return self._jobs.archive, Holder(uid, holder.name, holder.attempt)
-
-
-def _numbered(
-    command: StartWorkers | StopWorkers, request: api.StartWorkers | api.StopWorkers
-) -> StartWorkers | StopWorkers | AskOnce:
-    """Wrap the command so that a repeated request is applied once. Older executors do not number their requests."""
-    return AskOnce(request.number, request.settled, command) if request.number else command

@@ -21,6 +21,7 @@ from tiflow.sched.apply.schedules import is_blocked
 from tiflow.sched.state.commit import State
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.cron import schedule_of
+from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import OpenJoinInfo, Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
@@ -85,7 +86,7 @@ class OverviewService:
         )
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
-        request, warning = api.ListJobs(JOBS_MAX, "Failed"), ""
+        request, warning = api.ListJobs(JOBS_MAX, filter=JobFilter(state=("Failed",))), ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
                 page = await list_jobs(state, self._jobs.archive, request, principal.projects)

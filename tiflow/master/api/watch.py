@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
@@ -19,7 +18,7 @@ from tiflow.rpc.api import WatchJob
 from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import WHOLE_ARCHIVE_FORMAT, Job, job_state
-from tiflow.spec.views import Ended, JobInfo, JobUpdate
+from tiflow.spec.views import JobInfo, JobUpdate
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in seconds
 ROWS_INTERVAL_S = 0.002  #: minimum time between the result rows of a busy pool, in seconds
@@ -42,7 +41,6 @@ class Watch:
         self._revision = -1  #: of the job, at the last update
         self._sent_s = float("-inf")
         self._archived: tuple[State, Job] | None = None
-        self._uncommitted: list[Ended] = []
         self._cursors: dict[str, int] = {}  #: as sent, by group
         self._executors: set[str] = set()  #: uids of those whose address was sent
 
@@ -53,25 +51,22 @@ class Watch:
             NotFound: The job does not exist, or no longer has the uid of the request.
             NotLeader: Leadership was lost; continue on the new leader with the next row.
         """
-        watchers, loop = self._reader.leader.watchers, asyncio.get_running_loop()
-        with ExitStack() as stack:
-            if self._request.uncommitted:
-                self._uncommitted = stack.enter_context(watchers.uncommitted(self._uid))
-            await self._begin()
-            while True:
-                state, job = await self._find()
-                update = self._update(state, job)
-                finished = job.ended_at_ms and self._row >= job.result_rows
-                has_news = update.rows or update.placed or update.uncommitted or not self._request.rows_only
-                if finished or has_news or loop.time() - self._sent_s >= KEEPALIVE_S:
-                    self._sent_s = loop.time()
-                    yield update
-                if finished:
-                    return
-                if self._row >= job.result_rows:
-                    await self._wait(loop)
-                else:
-                    await next_turn()
+        loop = asyncio.get_running_loop()
+        await self._begin()
+        while True:
+            state, job = await self._find()
+            update = self._update(state, job)
+            finished = job.ended_at_ms and self._row >= job.result_rows
+            has_news = update.rows or update.placed or not self._request.rows_only
+            if finished or has_news or loop.time() - self._sent_s >= KEEPALIVE_S:
+                self._sent_s = loop.time()
+                yield update
+            if finished:
+                return
+            if self._row >= job.result_rows:
+                await self._wait(loop)
+            else:
+                await next_turn()
 
     async def _begin(self) -> None:
         """Wait until the state is no older than the request."""
@@ -83,8 +78,7 @@ class Watch:
             and reader.leader.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
         ):
             await reader.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
-        if not self._uncommitted:
-            await reader.read(start)
+        await reader.read(start)
 
     async def _find(self) -> tuple[State, Job]:
         reader = self._reader
@@ -100,22 +94,21 @@ class Watch:
             check_rows_kept(job, self._row)
         self._row = found[-1][0] + 1 if found else max(self._row, job.result_rows)
         rows = tuple([ended_info(self._reader.state, *one) for one in found])
-        uncommitted, self._uncommitted[:] = tuple(self._uncommitted), ()
         if not self._request.rows_only:
             info = job_info(state, job)
             self._revision = info.revision
-            return JobUpdate(info, rows, uncommitted=uncommitted)
+            return JobUpdate(info, rows)
         groups, self._revision = state.groups_of(job), state.revision
         placed = newly_placed(groups, self._cursors)
         addresses = new_executors(state, job.uid, self._executors) if placed else ()
         info = JobInfo(job.id, job.uid, job_state(job, groups), error=job.failure)
-        return JobUpdate(info, rows, placed, addresses, uncommitted)
+        return JobUpdate(info, rows, placed, addresses)
 
     async def _wait(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait until the next update is due."""
         reader = self._reader
         if self._request.rows_only:
-            if self._uid in reader.state.of_job and not self._request.uncommitted:
+            if self._uid in reader.state.of_job:
                 await asyncio.sleep(ROWS_INTERVAL_S)
             await reader.leader.watchers.until(self._uid, self._has_results, PLACED_INTERVAL_S)
         else:
@@ -125,16 +118,16 @@ class Watch:
 
     def _is_urgent(self) -> bool:
         job = self._reader.state.job_of(self._uid)
-        return job is None or bool(job.ended_at_ms or self._uncommitted)
+        return job is None or bool(job.ended_at_ms)
 
     def _has_results(self) -> bool:
         job = self._reader.state.job_of(self._uid)
-        return job is None or bool(job.result_rows > self._row or job.ended_at_ms or self._uncommitted)
+        return job is None or bool(job.result_rows > self._row or job.ended_at_ms)
 
     def _has_changed(self) -> bool:
         state = self._reader.state
         job = state.job_of(self._uid)
-        if job is None or self._uncommitted:
+        if job is None:
             return True
         # a pool may have a thousand groups, which are too many to check after each entry
         return (state.revision if self._request.rows_only else state.job_revision(job)) != self._revision

@@ -44,8 +44,8 @@ class Session:
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
-        self.key = b""  #: see `security.signed`; older executors have none
-        self.machine = ""  #: see `store.holder.machine`; older executors have none, and no store
+        self.key = b""  #: see `security.signed`
+        self.machine = ""  #: see `store.holder.machine`
         self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's

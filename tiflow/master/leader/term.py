@@ -571,7 +571,6 @@ class Leader:
         command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
         self.members.record_ends(command.events)
         traced = self.traces.reported(uid, own) if self.traces else ()
-        self.watchers.offer(state, command)
         self.placing.times.record(state, own)
         await session.can_propose.wait()
         try:

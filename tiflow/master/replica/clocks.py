@@ -122,9 +122,9 @@ class Clocks:
         asked_s = time.monotonic()
         with suppress(grpc.RpcError, TiflowError):
             (status,) = await self._channels.ask(address, api.RaftStatus(), timeout_s=ANSWER_S)
-            if status.clock_at_ms:  # older releases do not send it
-                self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
-                return address if status.disk == "ok" and not status.learner else None
+            self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
+            if status.disk == "ok" and not status.learner:
+                return address
         return None
 
     def _log_changes(self) -> None:

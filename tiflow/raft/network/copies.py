@@ -53,4 +53,4 @@ def not_at_address(member: Member, process: pb.Process) -> str:
 
 
 def _location(process: pb.Process) -> str:
-    return process.location[:LOCATION_CHARS_MAX] or "an unknown address (older release)"
+    return process.location[:LOCATION_CHARS_MAX]

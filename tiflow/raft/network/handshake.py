@@ -8,8 +8,8 @@ from tiflow.raft.wire import raft_pb2 as pb
 
 #: newest supported version. Increase it for messages that peers must understand, not for fields that they may ignore,
 #: and keep supporting the version of the previous release
-PROTOCOL: Final = 1
-PROTOCOL_OLDEST: Final = 1
+PROTOCOL: Final = 2
+PROTOCOL_OLDEST: Final = 2  #: development versions with an incompatible log used 1
 
 
 class Greeting(Struct, frozen=True):
@@ -47,7 +47,7 @@ class Greeting(Struct, frozen=True):
 
 def refusal(own: Greeting, peer: pb.Hello) -> str | None:
     """Return the reason to refuse the peer that sent the Hello `peer`, or None."""
-    oldest = peer.protocol_oldest or peer.protocol
+    oldest = peer.protocol_oldest
     if peer.protocol < PROTOCOL_OLDEST or oldest > PROTOCOL:
         behind = peer.name if peer.protocol < PROTOCOL_OLDEST else own.name
         return (

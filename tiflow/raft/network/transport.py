@@ -241,7 +241,7 @@ class PeerTransport(HeldTransport):
         not wait: the stream of the old process ended with it."""
         if (connected := link.other_process(hello)) is not None:
             return copies.runs_twice(link.member, connected, hello.process)
-        if hello.process.id in (b"", link.process_id):  # older releases cannot be checked
+        if hello.process.id == link.process_id:
             return None
         found = await copies.identify(link.member, self._security, self.slowness.extend(IDENTIFY_TIMEOUT_S))
         if found is None:
@@ -291,14 +291,8 @@ class PeerTransport(HeldTransport):
         number = max(link.number + 1, time.time_ns())
         async with channel:
             stub = raft_pb2_grpc.RaftStub(channel)  # type: ignore[no-untyped-call]
-            try:
-                introduction = await stub.Introduce(
-                    self._hello(link.member.name, number), timeout=self.slowness.extend(HELLO_TIMEOUT_S)
-                )
-            except grpc.aio.AioRpcError as error:
-                if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # returned by masters of older releases
-                    raise
-                introduction = pb.Introduction()
+            hello = self._hello(link.member.name, number)
+            introduction = await stub.Introduce(hello, timeout=self.slowness.extend(HELLO_TIMEOUT_S))
             connection = await self._connect_directly(link, introduction) if introduction.port else None
             if connection is None:
                 await self._run_grpc_session(link, stub, number)

@@ -23,6 +23,13 @@ from tiflow.errors import FailedPrecondition
 from tiflow.raft.storage.journal import write_atomically
 
 FILE_NAME: Final = "identity.json"
+#: Marks the directories that tiflow can read. The format of the log cannot do that, because development versions
+#: before 0.1.0.dev0 used the same format numbers for other contents.
+MAGIC: Final = "tiflow-master-1"
+
+
+class IncompatibleDirectory(ValueError):
+    """The identity is intact, but it does not have `MAGIC`."""
 
 
 class Identity(Struct, frozen=True, kw_only=True):
@@ -66,12 +73,15 @@ def load_identity(directory: Path, *, name: str, members: tuple[str, ...]) -> Id
 
 
 def read_identity(directory: Path) -> Identity | None:
-    """Return the identity in `directory` without checking it, or None. Raises FailedPrecondition if it is damaged."""
+    """Return the identity in `directory` without checking it, or None. Raises FailedPrecondition if the file is
+    damaged, or an incompatible version wrote it."""
     path = directory / FILE_NAME
     try:
         return decode_identity(path.read_bytes())
     except FileNotFoundError:
         return None
+    except IncompatibleDirectory as error:
+        raise FailedPrecondition(f"{directory}: {error}; start all masters with empty data directories") from None
     except ValueError as error:
         raise FailedPrecondition(
             f"{path}: damaged: {error}; move the directory away and restart this master, which then joins again"
@@ -79,27 +89,23 @@ def read_identity(directory: Path) -> Identity | None:
 
 
 def decode_identity(data: bytes) -> Identity:
-    """Decode the contents of the file. Raises ValueError if they are damaged."""
+    """Decode the contents of the file. Raises ValueError if they are damaged, and IncompatibleDirectory."""
     try:
         fields = msgspec.json.decode(data, type=dict[str, Any])
         checksum = fields.pop("checksum", None)
         identity = msgspec.convert(fields, Identity)
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from None
-    # older releases wrote no checksum, but only known keys: an unknown one is the damaged key of the checksum
-    is_old = checksum is None and fields.keys() <= set(Identity.__struct_fields__)
-    if not is_old and checksum != _checksum(fields):
+    has_magic = fields.get("magic") == MAGIC
+    if checksum != _checksum(fields) and (has_magic or checksum is not None):
         raise ValueError("the contents do not match their checksum")
+    if not has_magic:
+        raise IncompatibleDirectory("was written by a development version of tiflow whose data cannot be read")
     return identity
 
 
-def lacks_checksum(directory: Path) -> bool:
-    """Whether an older release wrote the identity in `directory`."""
-    return "checksum" not in msgspec.json.decode((directory / FILE_NAME).read_bytes())
-
-
 def save_identity(directory: Path, identity: Identity, *, fsync: bool = True) -> None:
-    fields = msgspec.structs.asdict(identity)
+    fields = msgspec.structs.asdict(identity) | {"magic": MAGIC}
     write_atomically(
         directory / FILE_NAME, msgspec.json.encode(fields | {"checksum": _checksum(fields)}), fsync=fsync
     )

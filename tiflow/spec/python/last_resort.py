@@ -1,7 +1,7 @@
 """Lets workers import the packages that are installed for the client, if they have no others of these names and can
 read the directories.
 
-These directories are entries of `path` that cannot exist, so executors of earlier releases ignore them.
+These directories are entries of `path` that cannot exist, so they have no effect until `split` translates them.
 """
 
 from collections.abc import Iterable

@@ -19,7 +19,6 @@ from typing import Any, ClassVar
 
 import cloudpickle
 from msgspec import msgpack
-from msgspec.structs import astuple
 
 from tiflow.spec.python import packing, reducers, script, singletons
 from tiflow.spec.python.reducers import MAIN_NAMES
@@ -301,8 +300,7 @@ def dump_main() -> bytes:
     argv = [os.fsencode(str(argument)) for argument in sys.argv]
     whole = sum(map(len, argv)) <= ARGV_BYTES_MAX
     package = getattr(sys.modules["__main__"], "__package__", None) or ""
-    origin = astuple(script.Origin(argv if whole else argv[:1], _define(), package))
-    return msgpack.encode(origin if package else origin[:-1])  # as executors of 0.1.0 expect it
+    return msgpack.encode(script.Origin(argv if whole else argv[:1], _define(), package))
 
 
 def _define() -> bytes:

@@ -96,7 +96,7 @@ def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduc
     if isinstance(definition, type):
         _complete.add(definition)
         classes.prepare(definition, args, state)
-    return _make, (name, make, args), (name, set_state, state, None), None, None, _set_state
+    return _make, (name, make, args), (name, set_state, state), None, None, _set_state
 
 
 def _make(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
@@ -111,12 +111,8 @@ def _make(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     return classes.rebuild(make, args) if is_class else make(*args)
 
 
-def _set_state(
-    made: Definition, state: tuple[str, Callable[[Definition, Any], None], Any, dict[str, bytes] | None]
-) -> None:
-    name, set_state, content, data = state
-    if data is not None and _loading_call:  # from a client of 0.1.0
-        add_globals(data)
+def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], None], Any]) -> None:
+    name, set_state, content = state
     if _loading_call or made not in _complete:
         if isinstance(made, type):
             classes.reset(made, content)

@@ -12,6 +12,9 @@ const SQUARES_FROM = 8; // fewer executors are easier to read in the table
 const ORDER = ["unhealthy", "draining", "alive", "drained", "gone"];
 const LETTERS = { unhealthy: "!", draining: "D", drained: "D", gone: "×" };
 const byName = new Intl.Collator("en", { numeric: true }).compare;
+// 1.2.3.dev0 comes before 1.2.3, so a release is compared as if it ended in ".final".
+const sortable = (version) => version.replace(/^[\d.]*\d(?=$|\+)/, "$&.final");
+const byVersion = (a, b) => byName(sortable(a), sortable(b));
 
 export const stateOf = (one) => (one.trouble && one.state === "alive" ? "unhealthy" : one.state);
 export const usedSlots = (one) => Math.min(one.slots, one.running);
@@ -82,7 +85,7 @@ const SORTS = new Map(
     name: () => 0,
     load: (a, b) => usedSlots(b) / b.slots - usedSlots(a) / a.slots,
     errors: (a, b) => b.failed_last_hour - a.failed_last_hour,
-    version: (a, b) => byName(a.version, b.version),
+    version: (a, b) => byVersion(a.version, b.version),
   }),
 );
 
@@ -105,8 +108,8 @@ function ExecutorTable({ executors, sort, leaderVersion }) {
     return html`<${Empty} title="No executor matches"><a href="#/executors">Clear the filters</a><//>`;
   }
   const versionCell = ({ version }) => {
-    const isOld = leaderVersion && byName(version, leaderVersion) < 0;
-    return isOld ? html`<${State} of="degraded">${version || "old"}<//>` : version;
+    const isOld = leaderVersion && byVersion(version, leaderVersion) < 0;
+    return isOld ? html`<${State} of="degraded">${version}<//>` : version;
   };
   const columns = [
     ["Executor", "", (one) => html`<${Name} href=${href("executors", one.name)} text=${one.name} />`],

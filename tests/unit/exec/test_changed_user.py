@@ -1,4 +1,4 @@
-"""An executor with `sandbox.user` takes over a data directory of 0.1.0, of which tasks owned three parts."""
+"""An executor with `sandbox.user` takes over the results that it wrote when it ran as that user itself."""
 
 import os
 import shutil

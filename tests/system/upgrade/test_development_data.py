@@ -1,0 +1,30 @@
+"""Data directories of development versions before 0.1.0.dev0 are refused. Their logs may also claim format 1."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from signal import SIGTERM
+
+from tests.support.cluster import Cluster
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_masters_and_executors_refuse_such_a_directory_and_do_not_change_it(new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=1, executors=1)
+    cluster.client().run_command(["echo", "hello"]).wait()
+
+    for name, file in (("e1", "executor.json"), ("m1", "raft/identity.json")):
+        cluster.kill(name, SIGTERM)
+        path = cluster.data_dir(name) / file
+        fields = json.loads(path.read_text())
+        path.write_text(json.dumps({key: value for key, value in fields.items() if key not in ("magic", "checksum")}))
+        before = contents(cluster.data_dir(name))
+
+        cluster.restart(name)
+
+        assert cluster.wait_exit(name) == 5
+        assert "was written by a development version of tiflow" in cluster.log(name).splitlines()[-1]
+        assert contents(cluster.data_dir(name)) == before
