@@ -223,7 +223,7 @@ async def _serve(
     agent = Agent(slots)
     data_dir = settings.data_dir
     journal = Journal(f"{data_dir}/journal")
-    credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name, data_dir))
+    credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name))
     channels = Channels(credentials)
     members = Members(settings.keeper, config.job_types, Masters(channels, config.join), channels)
     key = os.urandom(KEY_BYTES)  # only now: tasks are forks of the guardian, and must not have it in their memory
@@ -442,8 +442,7 @@ async def _served(
     guarded = GuardedServer(server, gate.admit)
     add_ExecutorServicer_to_server(service, guarded)
     guarded.add_generic_rpc_handlers((store,))
-    server.add_generic_rpc_handlers((gate.floods,))
-    if not (port := add_port(server, config.addr, tls)):
+    if not add_port(server, config.addr, tls):
         raise FailedPrecondition(
             f"addr = {config.addr}: is in use by another process, or is not an address of this machine; use another"
             " address (--addr)"
@@ -451,11 +450,9 @@ async def _served(
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can read results and run code")
     await server.start()
-    blocking = asyncio.create_task(gate.floods.run(port))
     try:
         yield
     finally:
-        blocking.cancel()
         await server.stop(grace=0.2)
 
 

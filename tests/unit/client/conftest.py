@@ -140,7 +140,7 @@ class FakeMaster:
 
     def list_jobs(self, request: api.ListJobs, context: Any) -> JobPage:
         self.enter(request, context)
-        jobs = [job for job in self.jobs.values() if request.state in ("", job.state)]
+        jobs = [job for job in self.jobs.values() if not request.filter.state or job.state in request.filter.state]
         return JobPage(tuple(jobs[: request.limit]))
 
     def cancel_job(self, request: api.CancelJob, context: Any) -> JobInfo:

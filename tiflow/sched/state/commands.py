@@ -542,10 +542,6 @@ class DeleteSecret(Record, frozen=True, tag=53):
     name: str
 
 
-class RequireAuth(Record, frozen=True, tag=51):
-    """Refuse callers without an identity, which a cluster of an older release accepts until then. Idempotent."""
-
-
 class OpenJoining(Record, frozen=True, tag=59):
     """Let executors join without a token, for at most an hour. Ignored if joining was ever opened or closed."""
 
@@ -619,7 +615,6 @@ AnyCommand: TypeAlias = (
     | RevokeToken
     | UseToken
     | RevokeCertificates
-    | RequireAuth
     | OpenJoining
     | CloseJoining
     | AdmitExecutor
