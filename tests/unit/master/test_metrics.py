@@ -5,18 +5,21 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from prometheus_client import generate_latest
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.support.metrics import samples
+from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import POLICY, Cluster
-from tiflow.daemon.metrics import Page
-from tiflow.master.api.metrics import Monitoring, member_metrics
-from tiflow.master.leader.leases import Leases
-from tiflow.master.leader.session import Session
+from tiflow.daemon.metrics import MetricsPage
+from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.server.metrics import Monitoring, member_metrics
+from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.session import Session
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
@@ -45,10 +48,10 @@ class Counted(Cluster):
         self.machine.before_commit.append(self.work.count)
 
     def scrape(self) -> dict[str, float]:
-        page = Page()
+        page = MetricsPage()
         self.work.write(page, self.state)
         self.work.projects.write_gauges(page, self.state)
-        return samples(str(page))
+        return samples(generate_latest(page).decode())
 
 
 def test_each_event_counts_once():
@@ -75,7 +78,7 @@ def test_each_event_counts_once():
         cluster.machine.apply(entry)
 
     assert {name: value for name, value in cluster.scrape().items() if value and "_bucket" not in name} == {
-        'jobs_ended_total{state="Canceled",project="default"}': 1,
+        'jobs_ended_total{project="default",state="Canceled"}': 1,
         'tasks_ended_total{outcome="succeeded",project="default"}': 3,
         'tasks_ended_total{outcome="failed",project="default"}': 1,
         'tasks_ended_total{outcome="canceled",project="default"}': 6,
@@ -141,14 +144,12 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     state.usage = {str(number): Usage(1, 1) for number in range(state.limits.projects_max)}
     leases.begin_term(state, 0.0)
     sessions = {uid: Session(uid, 1, 1, uid) for uid in state.executors}
-    leader = SimpleNamespace(sessions=sessions, blobs=None, wall_ms=int, lease_age_s=lambda: leases.age_s(3.0))
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
-    service = SimpleNamespace(leader=leader)
-    feed = SimpleNamespace(subscribers=0, resets=0)
-    clocks = SimpleNamespace(offsets_ms=dict)
-    monitoring = Monitoring(
-        raft, cluster.machine, service, feed, metadata=dict, differs=bool, clocks=clocks, executor_groups=()
-    )
+    replica = lone_replica(cluster.machine, raft, SimpleNamespace(wall_ms=int))
+    leases_at_3_s = SimpleNamespace(age_s=lambda: leases.age_s(3.0))
+    leader = SimpleNamespace(sessions=sessions, blobs=BlobReplicator(replica, sessions), leases=leases_at_3_s)
+    context = SimpleNamespace(**vars(context_of(replica)), leader=leader)
+    monitoring = Monitoring(context, SimpleNamespace(subscribers=0, resets=0), SimpleNamespace(status=dict))
     await raft.start()
     with cProfile.Profile() as profile:
         text = await monitoring.scrape()
@@ -180,7 +181,7 @@ async def test_callers_cannot_choose_the_labels_of_requests():
     async def ask(method: str, path: str):
         await app({"type": "http", "method": method, "path": path, "headers": []}, ignore, ignore)
 
-    metrics, page = HttpMetrics(), Page()
+    metrics, page = HttpMetrics(), MetricsPage()
     app = metrics.middleware(Starlette(routes=[Route("/a/{code}", answer)]))
     await ask("BREW", "/coffee")
     with pytest.raises(ValueError, match="bug"):
@@ -189,7 +190,7 @@ async def test_callers_cannot_choose_the_labels_of_requests():
         await ask("GET", f"/a/{code}")
     metrics.write(page)
 
-    found = {key: value for key, value in samples(str(page)).items() if "_total" in key}
-    assert found['http_requests_total{route="other",method="other",code="404"}'] == 1
-    assert found['http_requests_total{route="/a/{code}",method="GET",code="500"}'] == 2
+    found = {key: value for key, value in samples(generate_latest(page).decode()).items() if "_total" in key}
+    assert found['http_requests_total{code="404",method="other",route="other"}'] == 1
+    assert found['http_requests_total{code="500",method="GET",route="/a/{code}"}'] == 2
     assert (len(found), sum(found.values())) == (REQUEST_SERIES_MAX + 2, 402)

@@ -46,7 +46,7 @@ def test_the_backlog_is_a_tenth_of_a_second_of_work_and_a_slow_batch_counts_at_o
     placement = stage.place(stage.submit(100), 100)
     assert stage.backlog(placement.uid) == 0
 
-    for tasks, run_us, backlog in ((100, 1, 512), (10, 10_000, 64), (1, 10_000_000, 0), (100, 1_000, 0)):
+    for tasks, run_us, backlog in ((100, 1, 4_096), (10, 10_000, 64), (1, 10_000_000, 0), (100, 1_000, 0)):
         stage.measure(placement, tasks, run_us)
         assert stage.backlog(placement.uid) == backlog
 
