@@ -225,7 +225,7 @@ def test_a_plan_does_not_exceed_the_maximum_backlog(cluster):
 
     places = planned(cluster, a=10_000)
 
-    assert loads(places) == {"uid-a": 513}
+    assert loads(places) == {"uid-a": 4_097}
     assert len(cluster.apply(PlaceTasks(tuple(places)))) == len(places) == 2
 
 
