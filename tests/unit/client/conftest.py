@@ -143,7 +143,7 @@ class FakeMaster:
 
     def list_jobs(self, request: api.ListJobs, context: Any) -> JobPage:
         self.enter(request, context)
-        jobs = [job for job in self.jobs.values() if request.state in ("", job.state)]
+        jobs = [job for job in self.jobs.values() if not request.filter.state or job.state in request.filter.state]
         return JobPage(tuple(jobs[: request.limit]))
 
     def cancel_job(self, request: api.CancelJob, context: Any) -> JobInfo:
@@ -206,7 +206,7 @@ class FakeMaster:
         return self.executors
 
     def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
-        fail(context, Unavailable("this master does not relay"))
+        fail(context, Unavailable("the executor does not answer"))
 
     def raft_status(self, request: api.RaftStatus, context: Any) -> list[MasterInfo]:
         self.enter(request, context)
@@ -249,9 +249,10 @@ def other_master() -> Iterator[FakeMaster]:
 
 
 @pytest.fixture
-def executor() -> Iterator[FakeExecutor]:
+def executor(master: FakeMaster) -> Iterator[FakeExecutor]:
     servicer = FakeExecutor()
     with served(servicer):
+        master.executors = [ExecutorInfo(uid="u", name="e1", address=servicer.address, state="alive")]
         yield servicer
 
 

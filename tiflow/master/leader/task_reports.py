@@ -58,7 +58,6 @@ class TaskReports:
         command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
         self._members.record_ends(command.events)
         traced = self._traces.reported(uid, own) if self._traces else ()
-        self._watchers.offer(state, command)
         self._placer.times.record(state, own)
         await session.can_propose.wait()
         try:
