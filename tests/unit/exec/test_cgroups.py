@@ -13,9 +13,9 @@ from msgspec import msgpack
 from tests.unit.exec.conftest import alive
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux import capacity, cgroups
 from tiflow.exec.linux.cgroups import Unusable, set_up
-from tiflow.exec.linux.verdicts import describe_end
 from tiflow.exec.worker.resources import apply_limits
 from tiflow.spec.model import Limits
 
@@ -174,10 +174,10 @@ def test_a_memory_limit_applies_to_the_cgroup_of_a_worker_and_not_to_single_proc
 
 
 def test_the_error_after_an_oom_kill_names_the_memory_limit():
-    exit = {"op": "exit", "token": "c1", "status": signal.SIGKILL, "oom": True, "limit_bytes": 256 * MIB}
+    limited = Exited("c1", signal.SIGKILL, oom=True, limit_bytes=256 * MIB)
 
-    assert describe_end(exit) == "killed by SIGKILL: out of memory (oom_kill), its limit is 256MiB"
-    assert describe_end(exit | {"token": "w1", "limit_bytes": 0}) == "was killed by SIGKILL: out of memory (oom_kill)"
+    assert limited.describe() == "killed by SIGKILL: out of memory (oom_kill), its limit is 256MiB"
+    assert Exited("w1", signal.SIGKILL, oom=True).describe() == "killed by SIGKILL: out of memory (oom_kill)"
 
 
 # ---- on the real file system

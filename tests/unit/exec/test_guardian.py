@@ -6,43 +6,43 @@ import json
 import os
 import resource
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
 import pytest
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from tiflow.daemon import eventloop
 from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.guardian import main as guardian
-from tiflow.exec.guardian import program
-from tiflow.exec.linux import guardian_protocol, procs
-from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.guardian import program, protocol
+from tiflow.exec.guardian import server as guardian
+from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
-from tiflow.exec.sandbox.entry import Sandbox
+from tiflow.exec.sandbox.entry import BoxSpec, Sandbox
 from tiflow.exec.sandbox.policy import Policy
-from tiflow.spec.model import Limits
 
 
 def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_messages():
     """uvloop calls a reader only once in this case."""
     agent_end, guardian_end = socket.socketpair()
     client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
-    received: list[Message] = []
+    received: list[protocol.Event] = []
 
     async def main() -> None:
         died = asyncio.Event()
         client.attach(received.append, died.set)
         client.release_child("w1")
         await asyncio.sleep(0)  # the message is sent in the next iteration of the loop
-        guardian_end.sendall(guardian_protocol.encode({"op": "exit", "token": "w1"}))
+        guardian_end.sendall(protocol.frame(protocol.Exited("w1", 0)))
         guardian_end.close()
         async with asyncio.timeout(30.0):
             await died.wait()
 
     with agent_end:
         eventloop.run(main())
-    assert received == [{"op": "exit", "token": "w1"}]
+    assert received == [protocol.Exited("w1", 0)]
 
 
 @pytest.fixture(autouse=True)
@@ -57,10 +57,26 @@ def sandbox() -> Iterator[Sandbox]:
         yield off
 
 
-def command() -> Message:
-    limits = asdict(Limits())
-    program = {"argv": ["true"], "env": {}, "cwd": "", "directory": "", "limits": limits}
-    return {"op": "command", "token": "c1", "box": {"path": "/d/work/1", "uid": 0, "is_reused": False}} | program
+def command(**fields: object) -> protocol.StartCommand:
+    return replace(protocol.StartCommand("c1", BoxSpec("/d/work/1", 0), ["true"], {}, ""), **fields)
+
+
+STARTS = {"command": command(), "worker": protocol.StartWorker("c1", command().box)}
+
+
+def test_paths_and_variables_in_a_message_need_not_be_utf8():
+    sent = command(argv=[os.fsdecode(b"\xff")], env={"NAME": os.fsdecode(b"caf\xe9")}, task=(7, 5))
+    agent_end, guardian_end = socket.socketpair()
+    with agent_end, guardian_end:
+        agent_end.sendall(protocol.frame(sent))
+
+        assert list(protocol.Reader(guardian_end, protocol.Request).read()) == [(sent, [])]
+
+
+def test_the_reaper_is_forked_before_any_library_is_loaded():
+    code = "import sys, tiflow.exec.guardian.main; assert not {'msgspec', 'asyncio', 'structlog'} & set(sys.modules)"
+
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def failing(error: int) -> Callable[..., int]:
@@ -75,17 +91,16 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(s
     agent_end, guardian_end = socket.socketpair()
     with agent_end, guardian_end:
         guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
+        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         files = len(os.listdir("/proc/self/fd"))
         monkeypatch.setattr(os if op == "worker" else procs, call, failing(errno.EAGAIN))
 
-        order = command() | {"op": op}
-        guard._handle(order, [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
+        guard._handle(STARTS[op], [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
 
         guard._flush()
-        (answer,) = [answer for answer, _ in guardian_protocol.Reader(agent_end).read() if answer["op"] != "alive"]
+        answers = [answer for answer, _ in protocol.Reader(agent_end, protocol.Response).read()]
         why = "no process could be started: Resource temporarily unavailable"
-        assert answer == {"op": "error", "token": "c1", "error": why, "final": False}
+        assert answers == [protocol.Alive(), protocol.StartFailed("c1", why, final=False)]
         assert len(os.listdir("/proc/self/fd")) == files
 
 
@@ -96,7 +111,7 @@ def test_the_output_of_a_child_does_not_break_when_the_agent_dies(sandbox, monke
     (agent_end, guardian_end), (read_end, write_end) = socket.socketpair(), os.pipe()
     with agent_end, guardian_end, open(write_end, "wb", buffering=0) as output:
         guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._start(command() | {"op": op}, [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
+        guard._start(STARTS[op], [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
         os.close(read_end)
 
         assert output.write(b"x") == 1
@@ -112,7 +127,7 @@ def run(**order: object) -> tuple[str, bool]:
     if pid == 0:
         try:
             fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), lambda: None, bounded=False)
+            program.become(command(**order), fds, os.sysconf("SC_OPEN_MAX"), lambda: None, bounded=False)
         except program.CannotStart as error:
             os.write(write_end, json.dumps([str(error), error.final]).encode())
         finally:
@@ -166,16 +181,18 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(sandbox, order
     agent_end, guardian_end = socket.socketpair()
     with agent_end, guardian_end:
         guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
+        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
         fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-        guard._handle(command() | {"argv": ["sh", "-c", "trap '' TERM; exit 3"], "task": [7, 5]}, fds)
+        guard._handle(command(argv=["sh", "-c", "trap '' TERM; exit 3"], task=(7, 5)), fds)
         (pid,) = guard._pids.values()
         if order == "signal":
-            guard._handle({"op": "signal", "token": "c1", "signal": 15}, [])
+            guard._handle(protocol.SendSignal("c1", 15), [])
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         guard._reap()
-        if order in ("read", "kill_all"):
-            guard._handle({"op": order, "token": "c1"}, [])
+        if order == "read":
+            guard._handle(protocol.Release("c1"), [])
+        if order == "kill_all":
+            guard._handle(protocol.KillChildren(), [])
 
         fd = guardian.salvage_file(guard.ended())
 
@@ -194,8 +211,8 @@ def test_background_processes_are_spared_before_their_command_is_reaped(sandbox,
     read_end, write_end = os.pipe()
     with agent_end, guardian_end, open(read_end) as output:
         guard = guardian.Guardian(guardian_end, sandbox=sandbox)
-        guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
-        order = command() | {"argv": ["sh", "-c", "sleep 60 & echo $!"], "grace_ms": 60_000, "timeout_ms": 0}
+        guard._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
+        order = command(argv=["sh", "-c", "sleep 60 & echo $!"], grace_ms=60_000)
         guard._handle(order, [write_end, os.dup(write_end)])
         (pid,) = guard._pids.values()
         background = int(output.readline())

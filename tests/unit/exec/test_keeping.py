@@ -18,6 +18,8 @@ from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.data import keeping, layout, outputs
 from tiflow.exec.data.results import Keeper
+from tiflow.exec.guardian import helpers
+from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.worker import main
@@ -120,7 +122,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
     agent.succeeded.return_value = agent.worker_died.return_value = []
     guardian.start_worker.side_effect = lambda token, box, fds, **_: memories.append(os.dup(fds[1]))
-    guardian.run_helper.side_effect = lambda box, function, *arguments: asyncio.to_thread(outputs.collect, *arguments)
+    guardian.run_helper.side_effect = lambda box, call: asyncio.to_thread(helpers._call, call)
     driver = PythonDriver(context_in(tmp_path, agent=agent, guardian=guardian), lambda actions: None)
     driver.start(RUN)
     process = driver.busy[0]
@@ -129,7 +131,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     write(memories[0], [end], {main.POSITION: RUN.number << 32 | 3})
     os.close(memories[0])
 
-    driver.child_ended({"op": "exit", "token": process.token, "status": 9}, "")
+    driver.child_ended(Exited(process.token, 9), "")
     await eventually((tmp_path / "files/7/g/3.1").exists)
     assert not agent.method_calls, "nothing is reported before the files are on the disk"
     may_sync.set()

@@ -13,16 +13,15 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 import structlog
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
 from tiflow.exec.boxes.pool import Box
-from tiflow.exec.guardian import helpers
-from tiflow.exec.linux import guardian_protocol, procs
+from tiflow.exec.guardian import helpers, protocol
+from tiflow.exec.linux import procs
 from tiflow.exec.linux.cgroups import Cgroups
-from tiflow.exec.linux.guardian_protocol import Message
 from tiflow.exec.sandbox.policy import Policy
-from tiflow.spec.model import Limits
+from tiflow.exec.worker.main import Settings
 
 SILENCE_S_MAX = 3.0  #: a guardian that does not reply to leases for this long hangs
 UNANSWERED_MAX = 4  #: leases; if the agent itself was stopped for a while, only one is unanswered
@@ -37,12 +36,12 @@ class GuardianClient:
         #: the reaper: the leader of the guardian's process group, which outlives the guardian
         self._process = process
         self._sock = sock
-        self._reader = guardian_protocol.Reader(sock)
+        self._reader = protocol.Reader[protocol.Response](sock, protocol.Response)
         self._kill_requests: list[asyncio.Future[None]] = []
         self._pids: asyncio.Future[dict[str, int]] | None = None
-        self._helpers: dict[str, asyncio.Future[Message]] = {}  #: the ends of helper processes, by token
+        self._helpers: dict[str, asyncio.Future[protocol.ChildEnded]] = {}  #: the ends of helper processes, by token
         self._helper_numbers = itertools.count(1)
-        self._on_message: Callable[[Message], None] = lambda message: None
+        self._on_event: Callable[[protocol.Event], None] = lambda event: None
         self._on_death: Callable[[], None] = lambda: None
         self._final_report = ""
         self.started_s = time.monotonic()
@@ -58,7 +57,7 @@ class GuardianClient:
         "": the user of this process. `passed`: the variables that tasks may know."""
         options = ["", "", ""]
         if cgroups is not None:
-            options = [cgroups.path, "memory" * cgroups.memory, str(cgroups.threads_max)]
+            options = [cgroups.path, "memory" if cgroups.memory else "", str(cgroups.threads_max)]
         options += [json.dumps(policy), user]
         # worker processes are forks of the guardian, so a task can find its environment in their memory
         env = {
@@ -81,9 +80,9 @@ class GuardianClient:
     def pid(self) -> int:
         return self._process.pid
 
-    def attach(self, on_message: Callable[[Message], None], on_death: Callable[[], None]) -> None:
-        """Call `on_message` for events of children (exit, error, stuck, lapsed), in the running event loop."""
-        self._on_message, self._on_death = on_message, on_death
+    def attach(self, on_event: Callable[[protocol.Event], None], on_death: Callable[[], None]) -> None:
+        """Call `on_event` for events of children, and `on_death` if the guardian dies, in the running event loop."""
+        self._on_event, self._on_death = on_event, on_death
         asyncio.get_running_loop().add_reader(self._sock, self._read)
 
     def renew(self, until: float) -> None:
@@ -100,72 +99,33 @@ class GuardianClient:
                 log.error("guardian_unresponsive", silent_s=round(now_s - self._unanswered_since_s, 1))
                 self._kill()
                 return
-            self._send({"op": "lease", "until_ns": until_ns})
+            self._send(protocol.RenewLease(until_ns))
 
-    def set_up_workers(self, settings: Message) -> None:
-        """Send the settings of worker processes (see worker.Settings). Must be called before the first one starts."""
-        self._send({"op": "settings", "settings": settings})
+    def set_up_workers(self, settings: Settings) -> None:
+        """Send the settings of worker processes. Must be called before the first one starts."""
+        self._send(protocol.SetUpWorkers(settings))
 
     def start_worker(self, token: str, box: Box, fds: Sequence[int], *, preloads: bool = True) -> None:
-        """Start a worker process. `fds`: its socket, the memory shared with this process, stdout and stderr."""
-        self._send({"op": "worker", "token": token, "box": box.order, "preloads": preloads}, fds)
+        """Start a worker process; see `Guardian._start_worker` in `tiflow.exec.guardian.server`."""
+        self._send(protocol.StartWorker(token, box.spec, preloads), fds)
 
-    def start_command(
-        self,
-        token: str,
-        box: Box,
-        argv: Sequence[str],
-        env: Mapping[str, str],
-        cwd: str,
-        directory: str,
-        limits: Limits,
-        fds: Sequence[int],
-        task: tuple[int, int] | None,
-        secrets: Mapping[str, str],
-        *,
-        grace_ms: int = 0,
-        timeout_ms: int = 0,
-        packs: tuple[list[str], int, str, int, bool] | None = None,
-    ) -> None:
-        """Start a command or a member.
-
-        `directory`: working directory instead of `cwd`, if it exists on this machine. `fds`: stdout and stderr, and
-        for a member its socket to this process. `task`: placement and index, if the exit code alone is the outcome of
-        the task, which the guardian can then report after a crash of this process. `secrets`: further variables,
-        which the guardian passes on unread, because its memory becomes that of later worker processes.
-        `grace_ms`: time for the rest of its process group after it has exited, within `timeout_ms`.
-        `packs`: the arguments of `unpacking.unpack_for_command`."""
-        message: Message = {
-            "op": "command",
-            "token": token,
-            "box": box.order,
-            "argv": list(argv),
-            "env": dict(env),
-            "cwd": cwd,
-            "directory": directory,
-            "limits": asdict(limits),
-            "grace_ms": grace_ms,
-            "timeout_ms": timeout_ms,
-        }
-        if packs is not None:
-            message["packs"] = packs
-        if task is not None:
-            message["task"] = task
+    def start_command(self, command: protocol.StartCommand, fds: Sequence[int], secrets: Mapping[str, str]) -> None:
+        """Start a program; see `Guardian._start_command` in `tiflow.exec.guardian.server`. `secrets` are further
+        environment variables."""
         if not secrets:
-            self._send(message, fds)
+            self._send(command, fds)
             return
         with open(memory_file("tiflow-secrets"), "wb", buffering=0) as file:
             file.write(marshal.dumps(dict(secrets)))
-            self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
+            self._send(replace(command, has_secrets=True), [*fds, file.fileno()])
 
-    async def run_helper(self, box: Box, function: str, *arguments: object) -> list[str]:
-        """Call a function of `helpers` in a new process, which is killed if this call is canceled. Raises
-        InvalidArgument, OSError."""
+    async def run_helper(self, box: Box, call: protocol.HelperCall) -> list[str]:
+        """Run `helpers.run` in a new process, which is killed if this method is canceled. Raises InvalidArgument,
+        OSError."""
         token = f"h{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
             unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`
-            order = {"op": "helper", "token": token, "box": box.order, "function": function, "arguments": arguments}
-            self._send(order, [reply.fileno(), output, output])
+            self._send(protocol.StartHelper(token, box.spec, call), [reply.fileno(), output, output])
             os.close(unread)
             os.close(output)
             await self._end_of(token)
@@ -177,15 +137,17 @@ class GuardianClient:
         """Run a program like a command, in `box.work_dir`, and return its exit code. It is killed if this call is
         canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
         token = f"h{next(self._helper_numbers)}"
-        self.start_command(token, box, argv, env, box.work_dir, "", Limits(), [output] * 2, None, secrets)
-        return os.waitstatus_to_exitcode((await self._end_of(token))["status"])
+        command = protocol.StartCommand(token, box.spec, list(argv), dict(env), box.work_dir)
+        self.start_command(command, [output, output], secrets)
+        exited = await self._end_of(token)
+        return exited.exit_code
 
     async def wait_for_lease(self) -> None:
         """Wait until processes can be started. The first assignments of a session arrive before its lease."""
         while procs.boot_ns() >= self.until_ns:  # noqa: ASYNC110  rare and short
             await asyncio.sleep(0.01)
 
-    async def _end_of(self, token: str) -> Message:
+    async def _end_of(self, token: str) -> protocol.Exited:
         """Wait until a helper and its descendants are gone. Raises OSError if it could not be started."""
         ended = self._helpers[token] = asyncio.get_running_loop().create_future()
         try:
@@ -196,39 +158,39 @@ class GuardianClient:
             raise
         finally:
             del self._helpers[token]
-        message: Message = ended.result()
-        if "error" in message:
-            raise OSError(message["error"])
-        return message
+        end: protocol.ChildEnded = ended.result()
+        if isinstance(end, protocol.StartFailed):
+            raise OSError(end.error)
+        return end
 
     def signal(self, token: str, signum: int) -> None:
         """Signal a child's process group, if it still exists."""
-        self._send({"op": "signal", "token": token, "signal": int(signum)})
+        self._send(protocol.SendSignal(token, int(signum)))
 
     def release_child(self, token: str) -> None:
         """Release a child whose results were all read. It is killed if it is still alive.
 
         The guardian must keep the results until they are in the journal. The caller writes the journal before the
         next iteration of the event loop, so the message is sent then."""
-        asyncio.get_running_loop().call_soon(self._send, {"op": "read", "token": token})
+        asyncio.get_running_loop().call_soon(self._send, protocol.Release(token))
 
     async def pids(self) -> dict[str, int]:
         """Return the pids of all children, by token."""
         self._pids = asyncio.get_running_loop().create_future()
-        self._send({"op": "pids"})
+        self._send(protocol.ListPids())
         return await self._pids
 
     def set_final_report(self, report: str) -> None:
         """Set the report that the guardian sends if this process dies, once all children are dead; "": none."""
         self._final_report = report
-        self._send({"op": "farewell", "report": report})
+        self._send(protocol.SetFinalReport(report))
 
     async def kill_all(self) -> None:
         """Kill all children. Return when they are gone or hang in the kernel, where they cannot continue. A guardian
         that does not reply in time is killed, together with its children."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._kill_requests.append(done)
-        self._send({"op": "kill_all"})
+        self._send(protocol.KillChildren())
         try:
             async with asyncio.timeout(KILL_S_MAX):
                 await asyncio.shield(done)
@@ -262,28 +224,32 @@ class GuardianClient:
     def _read(self) -> None:
         self._sock.setblocking(False)  # `recvmsg` would wait for the timeout set by `_send`
         for message, _ in self._reader.read():
-            if message["op"] == "alive":
-                self._unanswered = 0
-            elif message["op"] == "clean":
-                done = self._kill_requests.pop(0)
-                if not done.done():
-                    done.set_result(None)
-            elif message["op"] == "pids":
-                if self._pids is not None and not self._pids.done():
-                    self._pids.set_result(message["pids"])
-            else:
-                ended = self._helpers.get(message.get("token", ""))
-                if ended is not None and not ended.done() and message["op"] != "stuck":
-                    ended.set_result(message)
-                self._on_message(message)
+            self._handle(message)
         if self._reader.closed:
             self.detach()
             self._on_death()
 
-    def _send(self, message: Message, fds: Sequence[int] = ()) -> None:
-        if fds:
-            message["fds"] = len(fds)
-        data = guardian_protocol.encode(message)
+    def _handle(self, message: protocol.Response) -> None:
+        match message:
+            case protocol.Alive():
+                self._unanswered = 0
+            case protocol.AllKilled():
+                done = self._kill_requests.pop(0)
+                if not done.done():
+                    done.set_result(None)
+            case protocol.Pids(by_token):
+                if self._pids is not None and not self._pids.done():
+                    self._pids.set_result(by_token)
+            case protocol.Exited() | protocol.StartFailed():
+                ended = self._helpers.get(message.token)
+                if ended is not None and not ended.done():
+                    ended.set_result(message)
+                self._on_event(message)
+            case protocol.Stuck() | protocol.LeaseExpired():
+                self._on_event(message)
+
+    def _send(self, request: protocol.Request, fds: Sequence[int] = ()) -> None:
+        data = protocol.frame(request, len(fds))
         # a healthy guardian never stops reading; one that hangs must be killed before the lease expires
         left_s = (self.until_ns - procs.boot_ns()) / 1e9
         self._sock.settimeout(max(KILL_S_MAX, min(SILENCE_S_MAX, left_s)))

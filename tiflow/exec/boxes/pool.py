@@ -17,8 +17,8 @@ from random import SystemRandom
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
-from tiflow.exec.linux.guardian_protocol import Message
 from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.sandbox.entry import BoxSpec
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.security.files import write_file
 from tiflow.security.signed import task_token
@@ -57,9 +57,9 @@ class Box:
         return "TIFLOW_OWN_TMP" in self.variables
 
     @property
-    def order(self) -> Message:
+    def spec(self) -> BoxSpec:
         """What the guardian must know."""
-        return {"path": self.path, "uid": self.uid, "gid": self.gid, "is_reused": self.is_reused}
+        return BoxSpec(self.path, self.uid, self.gid, self.is_reused)
 
     def explain(self, error: str, directory: str) -> str:
         """Add to the error of a task how its box may have caused it. `directory`: where it should have started."""

@@ -6,11 +6,11 @@ runs in the box of a task, writes its reply to a file in memory, and exits.
 
 import json
 import os
-from collections.abc import Callable
 from typing import Any
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.data import outputs
+from tiflow.exec.guardian import protocol
 from tiflow.exec.linux.trees import open_regular, remove_tree
 from tiflow.exec.worker import env_entry
 from tiflow.spec.model import SPEC_BYTES_MAX
@@ -20,31 +20,28 @@ SEARCH_ITEMS_S_MAX = 8.0  #: for one `items-glob`; the leader waits for 10 s
 REPLY_BYTES_MAX = 16 * SPEC_BYTES_MAX  #: JSON needs up to 12 bytes for a character
 
 
-def _read_items(pattern: str, file: str) -> list[str]:
-    return read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular)
+def _call(call: protocol.HelperCall) -> list[str]:
+    match call:
+        case protocol.CollectOutputs(directory, patterns, target, start):
+            lines = outputs.collect(directory, patterns, target, start)
+            if start is not None:  # here, because the agent could not remove copies as fast as its slots make them
+                remove_tree(directory)
+            return lines
+        case protocol.ReadItems(pattern, file):
+            return read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular)
+        case protocol.CheckEnvironment(directory, for_python):
+            return env_entry.check(directory, for_python)
 
 
-def _collect(directory: str, patterns: list[str], kept: str, start: str | None) -> list[str]:
-    lines = outputs.collect(directory, patterns, kept, start)
-    if start is not None:  # here, because the agent could not remove the copies as fast as all its slots make them
-        remove_tree(directory)
-    return lines
-
-
-_FUNCTIONS: dict[str, Callable[..., list[str]]] = {
-    "collect": _collect,
-    "read_items": _read_items,
-    "check_environment": env_entry.check,
-}
-
-
-def run(function: str, arguments: list[Any], fd: int) -> None:
-    """Call a function in a helper process, and write the reply to `fd`."""
+def run(call: protocol.HelperCall, fd: int) -> None:
+    """Do the work of a helper process, and write the reply to `fd`."""
     reply: dict[str, Any]
     try:
-        reply = {"lines": _FUNCTIONS[function](*arguments)}
-    except (InvalidArgument, OSError) as error:
-        reply = {"invalid" if isinstance(error, InvalidArgument) else "error": str(error)}
+        reply = {"lines": _call(call)}
+    except InvalidArgument as error:
+        reply = {"invalid": str(error)}
+    except OSError as error:
+        reply = {"error": str(error)}
     with open(fd, "w") as file:
         json.dump(reply, file)
 

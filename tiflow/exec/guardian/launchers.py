@@ -2,22 +2,20 @@
 
 Forking and entering a cgroup take several times as long as a short program. A launcher has done both, and waits for
 the message of a command.
-
-Standard library only: the guardian imports this.
 """
 
-import marshal
 import os
 import socket
 import time
 from typing import NamedTuple
 
-from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.guardian import protocol
+from tiflow.exec.guardian.protocol import StartCommand
 
 READY_MAX = 2
 COMMANDS_MIN = 4  #: commands in a row, less than IDLE_S_MAX apart, after which there are launchers
 IDLE_S_MAX = 1.0
-ORDER_BYTES_MAX = 32 << 10  #: a larger command gets a new process, because sending it could block
+COMMAND_BYTES_MAX = 32 << 10  #: a larger command gets a new process, because sending it could block
 _FDS_MAX = 4
 
 
@@ -39,12 +37,17 @@ class Launchers:
         """Whether another command is likely to follow soon."""
         return self._commands >= COMMANDS_MIN and time.monotonic() - self._last_command_s < IDLE_S_MAX
 
-    def launch(self, order: Message, fds: list[int]) -> Launcher | None:
+    def launch(self, command: StartCommand, fds: list[int]) -> Launcher | None:
         """Pass a command to a launcher and return it; None: the command needs a new process."""
         now_s = time.monotonic()
-        self._commands = self._commands + 1 if now_s - self._last_command_s < IDLE_S_MAX else 1
+        if now_s - self._last_command_s >= IDLE_S_MAX:
+            self._commands = 0
+        self._commands += 1
         self._last_command_s = now_s
-        if not self.ready or len(data := marshal.dumps(order)) > ORDER_BYTES_MAX:
+        if not self.ready:
+            return None
+        data = protocol.encode(command)
+        if len(data) > COMMAND_BYTES_MAX:
             return None
         launcher = next(iter(self.ready.values()))
         try:
@@ -65,11 +68,11 @@ class Launchers:
             os.close(launcher.sock.detach())
 
 
-def receive(sock: socket.socket) -> tuple[Message, list[int]]:
+def receive(sock: socket.socket) -> tuple[StartCommand, list[int]]:
     """Wait for a command, in a launcher. Exit if the guardian closes the socket instead."""
-    data, fds, _, _ = socket.recv_fds(sock, ORDER_BYTES_MAX, _FDS_MAX)
+    data, fds, _, _ = socket.recv_fds(sock, COMMAND_BYTES_MAX, _FDS_MAX)
     if not data:
         os._exit(0)
     for fd in fds:
         os.set_inheritable(fd, False)
-    return marshal.loads(data), fds
+    return protocol.decode(data, StartCommand), fds

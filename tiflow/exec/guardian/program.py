@@ -2,8 +2,6 @@
 
 Directories and programs may be on a file system that hangs, so all of this runs in the new process, for which the
 guardian does not wait.
-
-Standard library only: the guardian imports this.
 """
 
 import contextlib
@@ -16,8 +14,8 @@ from typing import Never
 
 from tiflow.exec import MEMBER_FD_VARIABLE
 from tiflow.exec.data import unpacking
+from tiflow.exec.guardian.protocol import StartCommand, Unpack
 from tiflow.exec.linux import procs
-from tiflow.exec.linux.guardian_protocol import Message
 
 #: the machine or this process lacks resources temporarily
 TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
@@ -32,25 +30,25 @@ class CannotStart(Exception):
 
 
 def become(
-    order: Message, fds: list[int], usual_files: int, enter_box: Callable[[], None], *, bounded: bool
+    command: StartCommand, fds: list[int], usual_files: int, enter_box: Callable[[], None], *, bounded: bool
 ) -> Never:
-    """Replace this process by the program of a message of `GuardianClient.start_command`.
+    """Replace this process by the program of a command.
 
     Args:
         fds: Descriptors of stdout and stderr, for a member of its socket to the agent, and of its secrets.
-        usual_files: The soft limit on open files, unless `order` has a limit.
+        usual_files: The soft limit on open files, unless `command` has a limit.
         enter_box: Restricts this process. Raises OSError.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
 
     Raises:
         CannotStart: The program cannot be executed.
     """
-    program, cwd = order["argv"][0], order["cwd"]
+    program, cwd = command.argv[0], command.cwd
     try:
         for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *fds[:2])):
             os.dup2(fd, number)
-        env = order["env"]
-        if "has_secrets" in order:
+        env = command.env
+        if command.has_secrets:
             *fds, secrets = fds
             env |= marshal.loads(os.pread(secrets, os.fstat(secrets).st_size, 0))
         if len(fds) > 2:
@@ -58,18 +56,19 @@ def become(
             env |= {MEMBER_FD_VARIABLE: str(fds[2])}
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
-        limits = order["limits"]
+        limits = command.limits
         try:
             enter_box()
         except OSError as error:
             raise CannotStart(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
-        if order.get("packs"):
-            _unpack(*order["packs"])
+        if command.unpack is not None:
+            _unpack(command.unpack)
         if cwd:
-            _enter(cwd, order["directory"])
+            _enter(cwd, command.directory)
         procs.limit_open_files(usual_files)
-        procs.limit(limits, memory=not bounded)
-        _execute(order["argv"], env)
+        memory_bytes = 0 if bounded else limits.memory_bytes
+        procs.limit(memory_bytes=memory_bytes, open_files=limits.open_files, nice=limits.nice)
+        _execute(command.argv, env)
     except FileNotFoundError:
         raise CannotStart(f"program {program!r} not found on this executor") from None
     except PermissionError as error:
@@ -81,9 +80,11 @@ def become(
         raise CannotStart(f"program {program!r} could not be started: {error}") from None
 
 
-def _unpack(paths: list[str], task: int, directory: str, reserve_bytes: int, has_outputs: bool) -> None:
+def _unpack(files: Unpack) -> None:
     try:
-        unpacking.unpack_for_command(paths, task, directory, reserve_bytes, has_outputs)
+        unpacking.unpack_for_command(
+            files.paths, files.index, files.directory, files.reserve_bytes, files.has_outputs
+        )
     except OSError as error:
         raise CannotStart(f"the files of this task cannot be unpacked: {error}", final=False) from None
 
@@ -112,7 +113,8 @@ def _execute(argv: list[str], env: dict[str, str]) -> Never:
         try:
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):
-            if line := _interpreter_line(path):
+            line = _interpreter_line(path)
+            if line:
                 refused = CannotStart(f"program {program!r} begins with {line!r}, but that program is missing")
         except PermissionError as error:
             refused = error  # another directory may have one that can be executed
@@ -126,7 +128,8 @@ def _execute(argv: list[str], env: dict[str, str]) -> Never:
 def _interpreter_line(path: str) -> str:
     """Return the line of a script that begins with "#!", with the carriage return that Windows adds; "" if none."""
     with contextlib.suppress(OSError), open(path, "rb") as file:
-        if (line := file.readline(256)).startswith(b"#!"):
+        line = file.readline(256)
+        if line.startswith(b"#!"):
             return os.fsdecode(line.removesuffix(b"\n"))
     return ""
 

@@ -10,7 +10,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Never
 
@@ -23,6 +23,7 @@ SO_PASSRIGHTS = 83
 F_ADD_SEALS = 1033
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 
+EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  #: blocked in the guardian, and not in its children
 GONE_S_MAX = 1.0  #: a process that still exists this long after SIGKILL hangs in the kernel
 _READ_BYTES = 1 << 16
 
@@ -67,17 +68,15 @@ def limit_open_files(soft: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def limit(limits: Mapping[str, int], *, memory: bool) -> None:
-    """Limit this process and its future children permanently. `limits`: the fields of `spec.model.Limits`. `memory`:
-    whether to limit the memory of each process, too."""
-    memory_bytes = limits["memory_bytes"] if memory else 0
-    for kind, most in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_NOFILE, limits["open_files"])):
+def limit(*, memory_bytes: int, open_files: int, nice: int) -> None:
+    """Limit this process and each of its future children permanently. 0 leaves a limit as it is."""
+    for kind, most in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_NOFILE, open_files)):
         if most:
             _, hard = resource.getrlimit(kind)
             most = most if hard == resource.RLIM_INFINITY else min(most, hard)
             resource.setrlimit(kind, (most, most))
-    if limits["nice"]:
-        os.nice(limits["nice"])
+    if nice:
+        os.nice(nice)
 
 
 #: returns the nanoseconds since the machine started, including the time during which it was suspended

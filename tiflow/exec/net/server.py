@@ -18,6 +18,7 @@ from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
+from tiflow.exec.guardian import protocol
 from tiflow.exec.run.members import Members
 from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
@@ -96,7 +97,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         try:
             if box.has_own_tmp and path.startswith("/tmp/"):  # otherwise the run would be empty
                 raise InvalidArgument(f"{path}: in this sandbox, each task has its own /tmp; use another directory")
-            items = await self._guardian.run_helper(box, "read_items", pattern, file)
+            items = await self._guardian.run_helper(box, protocol.ReadItems(pattern, file))
             may_run = False
             return items
         finally:

@@ -3,7 +3,6 @@
 Those of worker processes are in the shared memory; the guardian has those of commands.
 """
 
-import json
 import mmap
 import os
 
@@ -13,19 +12,23 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.agent.outbox import Report
 from tiflow.exec.data import keeping, layout
-from tiflow.exec.linux.verdicts import describe_end
+from tiflow.exec.guardian.protocol import EndedCommand
 from tiflow.exec.worker import main
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 
 def commands(fd: int) -> list[Report]:
-    """Return the reports of ended commands, from the file of `guardian.salvage_file`."""
+    """Return the reports of ended commands, from the file of `guardian.server.salvage_file`."""
     found = []
-    for exit in json.loads(os.pread(fd, os.fstat(fd).st_size, 0)):
-        exit_code = os.waitstatus_to_exitcode(exit["status"])
-        kind, error = ("failed", describe_end(exit)[:ERROR_CHARS_MAX]) if exit_code else ("succeeded", "")
-        report = Report(exit["placement"], exit["index"], exit["index"] + 1, kind, error=error, exit_code=exit_code)
-        report.run_us, report.cpu_us, report.memory_bytes = exit["run_us"], exit["cpu_us"], exit["memory_bytes"]
+    for command in msgspec.json.decode(os.pread(fd, os.fstat(fd).st_size, 0), type=list[EndedCommand]):
+        exited = command.exited
+        kind, error = "succeeded", ""
+        if exited.exit_code:
+            kind, error = "failed", exited.describe()[:ERROR_CHARS_MAX]
+        report = Report(
+            command.placement, command.index, command.index + 1, kind, error=error, exit_code=exited.exit_code
+        )
+        report.run_us, report.cpu_us, report.memory_bytes = command.run_us, exited.cpu_us, exited.memory_bytes
         found.append(report)
     return found
 

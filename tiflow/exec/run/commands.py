@@ -14,8 +14,12 @@ from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import keeping, layout
 from tiflow.exec.data.results import Keeper, ResultTooLarge
+from tiflow.exec.guardian.protocol import (
+    ChildEnded,
+    Exited,
+    StartFailed,
+)
 from tiflow.exec.linux import task_user
-from tiflow.exec.linux.guardian_protocol import Message
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.programs import Outcome, ProgramDriver, ProgramProcess
 from tiflow.exec.worker import task_paths
@@ -130,16 +134,16 @@ class CommandDriver(ProgramDriver[CommandProcess]):
         self._launch(command, argv, env, cwd=cwd, grace_ms=spec.grace_ms, task=task)
         return []
 
-    async def _finish(self, command: CommandProcess, message: Message, kill_reason: str) -> None:
+    async def _finish(self, command: CommandProcess, end: ChildEnded, kill_reason: str) -> None:
         ended = now()
-        outcome = self._outcome(message, kill_reason)
+        outcome = self._outcome(end, kill_reason)
         if not command.has_room:
             outcome.final = False  # another executor may have space
         if kill_reason:
             await asyncio.to_thread(clear, command.work_dir)  # its files are not kept
-        if kill_reason or "error" in message:
+        if kill_reason or isinstance(end, StartFailed):
             command.note(f"tiflow: {outcome.error}")
-        if "cut" in message:
+        if isinstance(end, Exited) and end.is_cut:
             command.note(
                 "tiflow: background processes of this command were killed, and their output may be incomplete;"
                 " wait for them, end them, or change `grace`"

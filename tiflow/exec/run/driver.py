@@ -11,8 +11,10 @@ from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
-from tiflow.exec.linux.guardian_protocol import Message
-from tiflow.exec.linux.verdicts import describe_end
+from tiflow.exec.guardian.protocol import (
+    ChildEnded,
+    Exited,
+)
 from tiflow.exec.run.output_files import OutputCollector
 from tiflow.spec.notifications import event_variables
 
@@ -88,7 +90,7 @@ class Driver(ABC, Generic[P]):
         """Return whether this driver waits for the end of a child."""
 
     @abstractmethod
-    def child_ended(self, message: Message, kill_reason: str) -> None:
+    def child_ended(self, end: ChildEnded, kill_reason: str) -> None:
         """Handle the end of a child. `kill_reason` is empty unless the child was killed for exceeding a limit."""
 
     @abstractmethod
@@ -109,8 +111,8 @@ class Driver(ABC, Generic[P]):
             variables |= event_variables(assignment.spec.cause, assignment.job_id, assignment.project)
         return variables | identity_variables(run)
 
-    def _describe_exit(self, message: Message) -> str:
-        text = describe_end(message)
+    def _describe_exit(self, exited: Exited) -> str:
+        text = exited.describe()
         if text.endswith("SIGKILL") and self._context.oom_kills.has_new():
             return f"{text} because memory ran out"
         return text

@@ -3,8 +3,10 @@
 from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import keeping
+from tiflow.exec.guardian.protocol import (
+    ChildEnded,
+)
 from tiflow.exec.linux import procs
-from tiflow.exec.linux.guardian_protocol import Message
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.members import MemberProcess, Members
 from tiflow.exec.run.programs import Outcome, ProgramDriver
@@ -35,27 +37,27 @@ class MemberDriver(ProgramDriver[MemberProcess]):
             self.members.forget(member)
         super().forget_all()
 
-    async def _finish(self, member: MemberProcess, message: Message, kill_reason: str) -> None:
+    async def _finish(self, member: MemberProcess, end: ChildEnded, kill_reason: str) -> None:
         ended = now()
         await self.members.ended(member)
         if not self._is_current(member):
             return
         run = member.run
-        outcome = self._outcome(message, kill_reason)
-        end = self._keep_result(member, outcome)
+        outcome = self._outcome(end, kill_reason)
+        last = self._keep_result(member, outcome)
         if member.end is None:
-            member.note(f"tiflow: {end.error}")
+            member.note(f"tiflow: {last.error}")
             self._mark_shared(run)
         else:
             outcome.exit_code = 0  # the member has reported its end, so its exit code says nothing
         self._close(member)
 
-        error = run.assignment.mask().text(end.error)[:ERROR_CHARS_MAX]
-        if not error and end.result is None:
+        error = run.assignment.mask().text(last.error)[:ERROR_CHARS_MAX]
+        if not error and last.result is None:
             error = "stopped"
         outcome.error = cut(member.box.explain(error, "")) if error else ""
-        outcome.final = outcome.final or end.final
-        outcome.result = end.result
+        outcome.final = outcome.final or last.final
+        outcome.result = last.result
         if outcome.exit_code > 0:
             outcome.last_line = member.last_line.text()
         if outcome.error:

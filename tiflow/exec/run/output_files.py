@@ -8,6 +8,7 @@ from tiflow.exec.agent.actions import Run
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.data import keeping, layout
+from tiflow.exec.guardian.protocol import CollectOutputs
 
 COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
 
@@ -37,14 +38,13 @@ class OutputCollector:
         """Store the output files of task `index`. `note` adds a line to the task's log. Raises OSError."""
         task = run.assignment
         target = layout.new_files(box.path, index, task.attempt)
+        call = CollectOutputs(box.work_dir, task.spec.outputs, target, task.start_in_copy)
         limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._stopped else None)
         try:
             async with limit:
                 if limit.when() is None:
                     self._unlimited[run.slot] = limit
-                lines = await self._guardian.run_helper(
-                    box, "collect", box.work_dir, task.spec.outputs, target, task.start_in_copy
-                )
+                lines = await self._guardian.run_helper(box, call)
         except (OSError, InvalidArgument) as error:
             if not task.spec.outputs:
                 return  # only a line of the log is missing

@@ -17,8 +17,13 @@ from tiflow.exec.agent.outbox import Used
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
 from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.guardian.protocol import (
+    ChildEnded,
+    StartCommand,
+    StartFailed,
+    Unpack,
+)
 from tiflow.exec.linux import task_user
-from tiflow.exec.linux.guardian_protocol import Message
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Result
@@ -67,13 +72,13 @@ class ProgramProcess:
         start = self.run.assignment.start_in_copy
         return f"{self.work_dir}/{start}" if start else self.work_dir
 
-    def packs(self) -> tuple[list[str], int, str, int, bool] | None:
-        """Return the arguments of `unpacking.unpack_for_command`; None: the command gets no files."""
+    def files_to_unpack(self) -> Unpack | None:
+        """Return the files that the program gets in its directory, if there are any."""
         task, index = self.run.assignment, self.run.start
         if not task.packs:
             return None
         paths = [one.path for one in task.packs if not one.stop or one.start <= index < one.stop]
-        return paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs)
+        return Unpack(paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs))
 
     def close_child_fds(self) -> None:
         """Close the descriptors that the guardian has received."""
@@ -165,9 +170,9 @@ class ProgramDriver(Driver[P]):
     def owns(self, token: str) -> bool:
         return token in self._running
 
-    def child_ended(self, message: Message, kill_reason: str) -> None:
-        process = self._running.pop(message["token"])
-        self._context.tasks.spawn(self._finish(process, message, kill_reason))
+    def child_ended(self, end: ChildEnded, kill_reason: str) -> None:
+        process = self._running.pop(end.token)
+        self._context.tasks.spawn(self._finish(process, end, kill_reason))
 
     def fail_running(self, error: str) -> None:
         for slot, process in self.busy.items():
@@ -210,39 +215,36 @@ class ProgramDriver(Driver[P]):
         self._outputs.reset(run.slot)
         self.busy[run.slot] = process
         self._running[process.token] = process
-        self._context.guardian.start_command(
+        command = StartCommand(
             process.token,
-            process.box,
+            process.box.spec,
             argv,
             env,
-            cwd or process.start_dir,
-            "" if cwd else spec.directory,
-            spec.limits,
-            process.child_fds,
-            task,
-            run.assignment.secrets,
+            cwd=cwd or process.start_dir,
+            directory="" if cwd else spec.directory,
+            limits=spec.limits,
+            task=task,
             grace_ms=grace_ms,
             timeout_ms=spec.timeout_ms,
-            packs=process.packs(),
+            unpack=process.files_to_unpack(),
         )
+        self._context.guardian.start_command(command, process.child_fds, run.assignment.secrets)
         process.close_child_fds()
 
     # ---- ending
 
     @abstractmethod
-    async def _finish(self, process: P, message: Message, kill_reason: str) -> None:
+    async def _finish(self, process: P, end: ChildEnded, kill_reason: str) -> None:
         """Store what an exited program has left, free its slot, and report its task."""
 
-    def _outcome(self, message: Message, kill_reason: str) -> Outcome:
+    def _outcome(self, end: ChildEnded, kill_reason: str) -> Outcome:
         """Return the outcome of a program as far as the guardian knows it."""
-        used = Used(cpu_us=message.get("cpu_us", 0), memory_bytes=message.get("memory_bytes", 0))
-        if "error" in message:
-            return Outcome(message["error"][:ERROR_CHARS_MAX], NOT_STARTED, used, message["final"])
-        exit_code = os.waitstatus_to_exitcode(message["status"])
+        if isinstance(end, StartFailed):
+            return Outcome(end.error[:ERROR_CHARS_MAX], NOT_STARTED, Used(cpu_us=0, memory_bytes=0), end.final)
         error = kill_reason
-        if exit_code and not error:
-            error = self._describe_exit(message)
-        return Outcome(error, exit_code, used)
+        if end.exit_code and not error:
+            error = self._describe_exit(end)
+        return Outcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
 
     def _is_current(self, process: P) -> bool:
         """Return whether a process still has its slot. It loses the slot when everything is killed."""

@@ -1,7 +1,6 @@
 """The driver of Python tasks, which run in batches in pooled worker processes."""
 
 import asyncio
-import os
 import signal
 
 import structlog
@@ -10,7 +9,11 @@ from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.guardian.protocol import (
+    ChildEnded,
+    Exited,
+    StartFailed,
+)
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position
 from tiflow.exec.run.worker_pool import WorkerPool
@@ -114,37 +117,37 @@ class PythonDriver(Driver[WorkerProcess]):
     def owns(self, token: str) -> bool:
         return token in self.workers.processes
 
-    def child_ended(self, message: Message, kill_reason: str) -> None:
-        worker = self.workers.processes[message["token"]]
+    def child_ended(self, end: ChildEnded, kill_reason: str) -> None:
+        worker = self.workers.processes[end.token]
         actions: list[Action] = []
         if worker.run is not None:
             actions = self._read_ends(worker.run.slot)  # the tasks that it has completed count
         if worker.is_keeping:
-            self._context.tasks.spawn(self._end_when_kept(worker, message, kill_reason))
+            self._context.tasks.spawn(self._end_when_kept(worker, end, kill_reason))
             self._perform(actions)
             return
         self.workers.remove(worker)
         self._perform(actions)
         if worker.run is not None:  # otherwise it had no batch, or has completed it
-            self._context.tasks.spawn(self._worker_died(worker, worker.run, message, kill_reason))
+            self._context.tasks.spawn(self._worker_died(worker, worker.run, end, kill_reason))
 
-    async def _end_when_kept(self, worker: WorkerProcess, message: Message, kill_reason: str) -> None:
+    async def _end_when_kept(self, worker: WorkerProcess, end: ChildEnded, kill_reason: str) -> None:
         if worker.is_keeping:
             await worker.wait_until_kept()
         if self.owns(worker.token):  # otherwise everything was killed meanwhile
-            self.child_ended(message, kill_reason)
+            self.child_ended(end, kill_reason)
 
-    async def _worker_died(self, worker: WorkerProcess, run: Run, message: Message, kill_reason: str) -> None:
+    async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
         position = worker.position()
         running = position[0] if position is not None else None
-        error = kill_reason or f"worker {self._describe_exit(message)}"
+        error = kill_reason or self._describe_death(end)
         if kill_reason:
             await asyncio.to_thread(clear, worker.box.work_dir)  # its files are not kept
         write_log = log.debug if worker.stopping else log.warning
         write_log("worker_died", slot=run.slot, error=error, job=run.assignment.job_id, task=running)
         # after a signal, the last line is the end of the traceback that faulthandler writes
-        if "status" in message and os.WIFEXITED(message["status"]):
+        if isinstance(end, Exited) and end.exit_code >= 0:
             last_line = worker.last_line(running)
             if last_line:
                 error = f"{error}: {last_line}"
@@ -152,8 +155,15 @@ class PythonDriver(Driver[WorkerProcess]):
             await self._collect_files(worker, run, running)
             self._mark_shared(run)
         worker.close()
-        memory_bytes = message.get("memory_bytes", 0)
+        memory_bytes = end.memory_bytes if isinstance(end, Exited) else 0
         self._perform(self._agent.worker_died(run.slot, run.number, running, error, now(), memory_bytes=memory_bytes))
+
+    def _describe_death(self, end: ChildEnded) -> str:
+        if isinstance(end, StartFailed):
+            return f"worker could not be started: {end.error}"
+        if end.exit_code >= 0:
+            return f"worker ended with {self._describe_exit(end)}"
+        return f"worker was {self._describe_exit(end)}"
 
     async def _collect_files(self, worker: WorkerProcess, run: Run, index: int) -> None:
         if not index == worker.next_index < run.stop:

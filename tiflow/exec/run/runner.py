@@ -10,7 +10,14 @@ import structlog
 
 from tiflow.exec.agent.actions import Action, Assignment, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.guardian.protocol import (
+    ChildEnded,
+    Event,
+    Exited,
+    LeaseExpired,
+    StartFailed,
+    Stuck,
+)
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.pipeline import Preparer
 from tiflow.exec.run.commands import CommandDriver
@@ -136,25 +143,24 @@ class Runner:
 
     # ---- events of the guardian
 
-    def handle_event(self, message: Message) -> None:
-        """Handle a message of the guardian: a child has exited or could not be started, or there is a problem."""
-        match message["op"]:
-            case "lapsed":
-                if self._agent.busy_slots:  # the guardian noticed first that the lease has expired
+    def handle_event(self, event: Event) -> None:
+        match event:
+            case Exited() | StartFailed():
+                self._child_ended(event)
+            case Stuck(token, processes):
+                self._child_is_stuck(token, ", ".join(processes))
+            case LeaseExpired():
+                if self._agent.busy_slots:  # the guardian noticed it first
                     self.perform(self._agent.expire())
-            case "stuck":
-                self._child_is_stuck(message["token"], ", ".join(message["processes"]))
-            case _:
-                self._child_ended(message)
 
-    def _child_ended(self, message: Message) -> None:
-        token = message["token"]
+    def _child_ended(self, end: ChildEnded) -> None:
+        token = end.token
         if token in self._stuck:
             log.info("stuck_process_ended", process=self._stuck.pop(token))
         kill_reason = self._kill_reasons.pop(token, "")
         for driver in self._drivers:
             if driver.owns(token):
-                driver.child_ended(message, kill_reason)
+                driver.child_ended(end, kill_reason)
                 return
 
     def _child_is_stuck(self, token: str, processes: str) -> None:

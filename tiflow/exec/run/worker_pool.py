@@ -13,7 +13,6 @@ import socket
 from collections.abc import Callable, Collection
 
 import structlog
-from msgspec import to_builtins
 from msgspec.structs import replace
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
@@ -56,7 +55,7 @@ class WorkerPool:
         self._clean_wanted = self._slots
         self._refilling: asyncio.TimerHandle | None = None
         self._sweeping: asyncio.TimerHandle | None = None
-        self._guardian.set_up_workers(to_builtins(self._settings))
+        self._guardian.set_up_workers(self._settings)
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Run a batch in an idle process of its job, or in a clean one."""

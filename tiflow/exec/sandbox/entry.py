@@ -11,9 +11,10 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
+from msgspec import Struct
+
 from tiflow.exec.data import layout
 from tiflow.exec.linux import syscalls
-from tiflow.exec.linux.guardian_protocol import Message
 from tiflow.exec.linux.task_user import TaskUser
 from tiflow.exec.sandbox import landlock, namespaces, seccomp
 from tiflow.exec.sandbox.policy import Policy
@@ -21,6 +22,15 @@ from tiflow.exec.sandbox.policy import Policy
 BUILT_S_MAX = 5.0  #: time after which a box is built again, because hidden paths and their neighbors may have changed
 BUILT_MAX = 64
 _PATH_BYTES_MAX = 4_096
+
+
+class BoxSpec(Struct, frozen=True):
+    """What the guardian must know about the box of a child. See `tiflow.exec.boxes.pool`."""
+
+    path: str
+    uid: int
+    gid: int = 0  #: a further group of the child, or 0
+    is_reused: bool = False  #: whether an earlier child has run in this box
 
 
 class Sandbox:
@@ -47,9 +57,9 @@ class Sandbox:
     def changes_user(self) -> bool:
         return self._user is not None
 
-    def prepare(self, box: Message) -> None:
+    def prepare(self, box: BoxSpec) -> None:
         """In the guardian, before a child is started in a box: take what earlier children have built."""
-        if self._is_per_box and box["is_reused"] and box["path"] not in self._built:
+        if self._is_per_box and box.is_reused and box.path not in self._built:
             with suppress(BlockingIOError):
                 while True:
                     path, fds, _, _ = socket.recv_fds(self._receiver, _PATH_BYTES_MAX, 2)
@@ -64,22 +74,24 @@ class Sandbox:
             if len(self._built) > BUILT_MAX or time.monotonic() - since_s > BUILT_S_MAX:
                 self._forget(path)
 
-    def enter(self, box: Message) -> None:
+    def enter(self, box: BoxSpec) -> None:
         """Restrict a child for good. Its stdout and stderr must be its own already. Raises OSError."""
         policy, rules = self._policy, self._rules
         if self._is_per_box:
-            if built := self._built.get(box["path"]):
+            built = self._built.get(box.path)
+            if built:
                 fds = built[1]
                 if policy.mounts:
                     namespaces.join(fds)
             else:
                 fds = self._build(box)
-            rules = rules if policy.mounts else fds[0]
+            if not policy.mounts:
+                rules = fds[0]
         if policy.pids:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
         if self._user is not None:
-            self._user.become(box["uid"], box["gid"])
-            if policy.seccomp and box["uid"] != self._user.uid:  # tasks with their own uids may be hostile
+            self._user.become(box.uid, box.gid)
+            if policy.seccomp and box.uid != self._user.uid:  # tasks with their own uids may be hostile
                 seccomp.refuse(seccomp.BLOCKING)
         elif self._drops_capabilities:
             syscalls.keep_capabilities(self._capabilities)
@@ -99,8 +111,8 @@ class Sandbox:
         if self._rules >= 0:
             os.close(self._rules)
 
-    def _build(self, box: Message) -> list[int]:
-        policy, path = self._policy, box["path"]
+    def _build(self, box: BoxSpec) -> list[int]:
+        policy, path = self._policy, box.path
         public = layout.public_dir(layout.data_dir_of(path))
         if policy.mounts:
             namespaces.create(with_user=policy.in_user_namespace)
@@ -111,7 +123,7 @@ class Sandbox:
         else:
             fds = [landlock.ruleset(policy.landlock, policy.hidden, path, public)]
         self._built[path] = 0.0, fds
-        if box["is_reused"]:
+        if box.is_reused:
             with suppress(OSError):  # then the next child builds it again
                 socket.send_fds(self._sender, [os.fsencode(path)], fds)
         return fds

@@ -16,9 +16,9 @@ import threading
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Never
+from typing import Never
 
-from msgspec import Struct, convert, msgpack
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
@@ -108,11 +108,6 @@ def _set_variable(name: bytes, value: bytes) -> None:
     """Set an environment variable. `os.environ` needs as long for that as the rest of a short task."""
     os.putenv(name, value)
     _variables[name] = value
-
-
-def settings_of(settings: dict[str, Any]) -> Settings:
-    """Decode the settings in a message of the agent."""
-    return convert(settings, Settings)
 
 
 class Damaged(Exception):

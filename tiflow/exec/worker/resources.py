@@ -5,8 +5,6 @@ import os
 import resource
 import time
 
-from msgspec.structs import asdict
-
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.cgroups import Cgroups, limit_lent
 from tiflow.exec.linux.trees import make_work_dir, make_writable, remove_tree
@@ -28,7 +26,8 @@ def apply_limits(limits: Limits, cgroup: str, lent: tuple[int, ...]) -> None:
     if limits.memory_bytes and cgroup:
         directory, token = os.path.split(cgroup)
         bounded = Cgroups(directory, memory=True).enter(token, limits.memory_bytes)
-    procs.limit(asdict(limits), memory=not bounded)
+    memory_bytes = 0 if bounded else limits.memory_bytes
+    procs.limit(memory_bytes=memory_bytes, open_files=limits.open_files, nice=limits.nice)
 
 
 class WorkDirectory:

@@ -27,6 +27,7 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.boxes.pool import REMOVER, Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk, layout
+from tiflow.exec.guardian.protocol import CheckEnvironment
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
@@ -108,7 +109,7 @@ class Environments:
             box, may_run = self._boxes.take("check"), True
             try:
                 async with asyncio.timeout(PREBUILT_CHECK_S_MAX):
-                    await self._guardian.run_helper(box, "check_environment", directory, for_python)
+                    await self._guardian.run_helper(box, CheckEnvironment(directory, for_python))
                 may_run = False
             except InvalidArgument as error:
                 raise CannotRun(box.explain(str(error), "")) from None

@@ -1,0 +1,301 @@
+"""The messages between agent and guardian.
+
+A frame has a header and a message. File descriptors travel as ancillary data of the socket. Messages are encoded with
+`marshal`, because paths and variables may have bytes that are not UTF-8, which the encoders of msgspec refuse. Both
+sides run the same Python and trust each other.
+"""
+
+import marshal
+import os
+import signal
+import socket
+import struct
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from msgspec import Struct, convert, to_builtins
+
+from tiflow.base.values import show_bytes
+from tiflow.exec.sandbox.entry import BoxSpec
+from tiflow.exec.worker.main import Settings
+from tiflow.spec.model import Limits
+
+
+class Message(Struct, frozen=True, tag=True):
+    """A `token` in a message is the name that the agent has given to a child."""
+
+
+# ---- requests of the agent
+
+
+class RenewLease(Message, frozen=True):
+    """Let children run until this time (CLOCK_BOOTTIME). The guardian replies with `Alive`."""
+
+    until_ns: int
+
+
+class SetUpWorkers(Message, frozen=True):
+    """Set the settings of all worker processes. Must be sent before the first `StartWorker`."""
+
+    settings: Settings
+
+
+class StartWorker(Message, frozen=True):
+    """Fork a worker process. Descriptors: its socket, the memory shared with the agent, stdout and stderr."""
+
+    token: str
+    box: BoxSpec
+    preloads: bool = True  #: whether it imports the modules in `Settings.preload`
+
+
+class Unpack(Struct, frozen=True):
+    """The files that a command gets before it starts. See `unpacking.unpack_for_command`."""
+
+    paths: list[str]
+    index: int
+    directory: str
+    reserve_bytes: int
+    has_outputs: bool
+
+
+class StartCommand(Message, frozen=True):
+    """Execute a program. Descriptors: stdout and stderr, a member's socket to the agent, and a file with secrets."""
+
+    token: str
+    box: BoxSpec
+    argv: list[str]
+    env: dict[str, str]
+    cwd: str
+    directory: str = ""  #: the working directory instead of `cwd`, if it exists on this machine
+    limits: Limits = Limits()
+    #: The placement and the index of the task, if the exit code is its whole outcome. The guardian can then report
+    #: the task after the agent has died.
+    task: tuple[int, int] | None = None
+    grace_ms: int = 0  #: time for the rest of the process group after the program has exited, within `timeout_ms`
+    timeout_ms: int = 0
+    unpack: Unpack | None = None
+    #: Whether the last descriptor is a file with further variables. The guardian passes the file on unread, because
+    #: its memory becomes the memory of later worker processes.
+    has_secrets: bool = False
+
+
+class CollectOutputs(Message, frozen=True):
+    """Move the output files of a task to `target`. See `outputs.collect`."""
+
+    directory: str
+    patterns: tuple[str, ...]
+    target: str
+    start: str | None
+
+
+class ReadItems(Message, frozen=True):
+    """Read the items of a scheduled job from the paths that match `pattern`, or from `file`."""
+
+    pattern: str
+    file: str
+
+
+class CheckEnvironment(Message, frozen=True):
+    """Check that tasks can use a prebuilt environment."""
+
+    directory: str
+    for_python: bool
+
+
+HelperCall: TypeAlias = CollectOutputs | ReadItems | CheckEnvironment
+
+
+class StartHelper(Message, frozen=True):
+    """Fork a process that runs `helpers.run`. Descriptors: the file for its reply, stdout and stderr."""
+
+    token: str
+    box: BoxSpec
+    call: HelperCall
+
+
+class SendSignal(Message, frozen=True):
+    """Signal the process group of a child, if the child still exists."""
+
+    token: str
+    signum: int
+
+
+class Release(Message, frozen=True):
+    """Forget a child whose results are all in the journal, and kill it if it is still alive."""
+
+    token: str
+
+
+class KillChildren(Message, frozen=True):
+    """Kill all children. The guardian replies with `AllKilled`."""
+
+
+class ListPids(Message, frozen=True):
+    """Ask for `Pids`."""
+
+
+class SetFinalReport(Message, frozen=True):
+    """Set the report to send to the leader if the agent dies. An empty string means that there is none."""
+
+    report: str
+
+
+Start: TypeAlias = StartWorker | StartCommand | StartHelper
+Request: TypeAlias = (
+    RenewLease | SetUpWorkers | Start | SendSignal | Release | KillChildren | ListPids | SetFinalReport
+)
+
+# ---- replies and events of the guardian
+
+
+class Alive(Message, frozen=True):
+    """The reply to `RenewLease`."""
+
+
+class AllKilled(Message, frozen=True):
+    """The reply to `KillChildren`: all children are gone, or hang in the kernel."""
+
+
+class Pids(Message, frozen=True):
+    """The reply to `ListPids`."""
+
+    by_token: dict[str, int]
+
+
+class Exited(Message, frozen=True):
+    """A child and all its descendants are gone."""
+
+    token: str
+    status: int  #: as returned by wait(2)
+    cpu_us: int = 0
+    memory_bytes: int = 0
+    is_cut: bool = False  #: whether other processes of a command still ran at the end of its grace period
+    oom: bool = False  #: whether the kernel killed it because its cgroup ran out of memory
+    limit_bytes: int = 0  #: the memory limit of that cgroup, or 0
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code, or the negated number of the signal that killed the child."""
+        return os.waitstatus_to_exitcode(self.status)
+
+    def describe(self) -> str:
+        """Return a text for an error message, such as "exit code 3" or "killed by SIGKILL"."""
+        text = f"exit code {self.exit_code}"
+        if self.exit_code < 0:
+            text = f"killed by {_signal_name(-self.exit_code)}"
+        if self.oom:
+            text += ": out of memory (oom_kill)"
+            if self.limit_bytes:
+                text += f", its limit is {show_bytes(self.limit_bytes)}"
+        return text
+
+
+class StartFailed(Message, frozen=True):
+    """A child could not be started."""
+
+    token: str
+    error: str
+    final: bool = False  #: whether a retry would not help
+
+
+class Stuck(Message, frozen=True):
+    """A child was killed, but these processes of it hang in the kernel."""
+
+    token: str
+    processes: list[str]
+
+
+class LeaseExpired(Message, frozen=True):
+    """The lease has expired, so the guardian kills its children and starts no new ones."""
+
+
+ChildEnded: TypeAlias = Exited | StartFailed
+Event: TypeAlias = ChildEnded | Stuck | LeaseExpired
+Response: TypeAlias = Alive | AllKilled | Pids | Event
+
+
+class EndedCommand(Struct, frozen=True):
+    """A command that the agent may not have reported before it died. The guardian passes it to the reporter."""
+
+    exited: Exited
+    placement: int
+    index: int
+    run_us: int
+
+
+def _signal_name(signum: int) -> str:
+    try:
+        return signal.Signals(signum).name
+    except ValueError:
+        return f"signal {signum}"
+
+
+# ---- encoding
+
+M = TypeVar("M", bound=Message)
+
+_HEADER = struct.Struct("!IB")  #: the size of the message, and the number of its descriptors
+_FD = struct.Struct("i")
+_ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to four
+_READ_BYTES = 1 << 16
+_FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
+
+
+def encode(message: Message) -> bytes:
+    return marshal.dumps(to_builtins(message))
+
+
+def decode(data: bytes | bytearray, kind: Any) -> Any:
+    """Decode a message. `kind` is its class, or a union of classes."""
+    return convert(marshal.loads(data), kind)
+
+
+def frame(message: Message, fd_count: int = 0) -> bytes:
+    body = encode(message)
+    return _HEADER.pack(len(body), fd_count) + body
+
+
+class Reader(Generic[M]):
+    """Reads frames from a socket. `kind` is the union of the messages that may arrive."""
+
+    def __init__(self, sock: socket.socket, kind: Any) -> None:
+        self._kind = kind
+        self._sock = sock
+        self._buffer = bytearray()
+        self._fds: deque[int] = deque()
+        self.closed = False  #: whether the other side has closed the socket
+
+    def read(self) -> Iterator[tuple[M, list[int]]]:
+        """Yield the complete messages that have arrived, each with its descriptors. Does not block.
+
+        Reads until the socket is empty: uvloop calls a reader only once if the other side exits with unread data.
+        """
+        while self._receive():
+            while len(self._buffer) >= _HEADER.size:
+                size, fd_count = _HEADER.unpack_from(self._buffer)
+                end = _HEADER.size + size
+                if len(self._buffer) < end:
+                    break
+                message = decode(self._buffer[_HEADER.size : end], self._kind)
+                del self._buffer[:end]
+                # descriptors arrive with the first byte of their message, and in order
+                yield message, [self._fds.popleft() for _ in range(fd_count)]
+
+    def _receive(self) -> bool:
+        """Read once into the buffer. Return whether there was any data."""
+        try:
+            # not socket.recv_fds: in Python 3.11 it drops the flags, and would block the guardian
+            data, ancillary, _, _ = self._sock.recvmsg(_READ_BYTES, _ANCILLARY_BYTES, _FLAGS)
+        except BlockingIOError:
+            return False
+        except ConnectionError:
+            data = b""
+        if not data:
+            self.closed = True
+            return False
+        self._buffer += data
+        for level, kind, content in ancillary:
+            if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
+                self._fds.extend(fd for (fd,) in _FD.iter_unpack(content[: len(content) // _FD.size * _FD.size]))
+        return True

@@ -1,0 +1,519 @@
+"""The guardian's loop, which forks all tasks and kills them in time.
+
+The guardian knows when the lease expires, and never extends the lease itself. When the lease expires or the agent
+exits, the guardian kills all its descendants; no task starts after that.
+
+The guardian never waits for a child. Steps that may hang when a command starts, for example entering a directory on a
+network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
+starts remain its descendants, even daemons, and become children of the guardian when it exits. So the guardian kills
+every child that it has not started itself, and reports the end of a task when all of these are gone.
+If a command exits on its own, the rest of its process group gets the grace period first: `tee` may still be writing.
+"""
+
+import gc
+import itertools
+import json
+import math
+import os
+import resource
+import select
+import signal
+import socket
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Never
+
+import msgspec
+
+from tiflow.base import stderr
+from tiflow.base.files import memory_file
+from tiflow.exec.guardian import helpers, launchers, program, protocol
+from tiflow.exec.guardian.launchers import Launcher, Launchers
+from tiflow.exec.linux import cgroups, procs
+from tiflow.exec.linux.cgroups import Cgroups
+from tiflow.exec.sandbox.entry import Sandbox
+from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.worker import main as worker
+
+CHECK_S = 0.01  #: interval of checks whether killed processes are gone
+KILL_TREE_S = 0.1  #: descendants of a killed process are killed, too, if it is not gone after this time
+CLEAN_S_MAX = 0.2  #: `KillChildren` is answered at the latest this long after the last process was found and killed
+STUCK_S = 1.0  #: a process that is not gone this long after it was killed hangs in the kernel
+STUCK_CHECK_S = 0.5  #: interval of checks while processes are stuck
+_ERROR_MAX = 600  #: characters; a line of this length is written atomically (PIPE_BUF)
+_NOT_STARTED = 127  #: exit code of a child that could not execute its program and has written the reason
+
+
+class Guardian:
+    def __init__(self, agent: socket.socket, cgroups: Cgroups | None = None, sandbox: Sandbox | None = None) -> None:
+        self._sandbox = sandbox or Sandbox(Policy())
+        self._agent = agent
+        self._cgroups = cgroups
+        self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
+        self._reader = protocol.Reader[protocol.Request](agent, protocol.Request)
+        self._unsent = bytearray()
+        self._settings: worker.Settings | None = None  #: of all worker processes
+        self._final_report = ""  #: report to send when the agent has died; "": none
+        self._until_ns = 0  #: end of the lease, CLOCK_BOOTTIME
+        self._timer = procs.BootTimer()
+        self._tokens: dict[int, str] = {}  #: token of each running child, by pid
+        self._pids: dict[str, int] = {}  #: the same, by token
+        self._worker_pids: set[int] = set()  #: the running children that are worker processes
+        self._launchers = Launchers()
+        self._launcher_numbers = itertools.count(1)
+        self._cgroup_names: dict[int, str] = {}  #: by pid, of processes that were forked as launchers
+        self._memories: dict[str, tuple[int, str]] = {}  #: of worker processes: shared memory (descriptor), box
+        self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
+        self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
+        self._ended: dict[str, protocol.EndedCommand] = {}  #: ended commands that the agent may not know of
+        self._graces: dict[int, tuple[int, int]] = {}  #: commands that were not signaled: grace (ms), timeout (ns)
+        #: exited commands whose process groups still run: end of the wait (ns, CLOCK_BOOTTIME), status, usage
+        self._draining: dict[int, tuple[int, int, resource.struct_rusage]] = {}
+        self._killed: dict[int, float] = {}  #: pid → kill time, of killed processes that are not gone
+        self._exits: dict[
+            str, tuple[protocol.ChildEnded, set[int]]
+        ] = {}  #: messages to send when these pids are gone
+        self._stuck: set[str] = set()  #: children whose stuck processes were reported to the agent
+        self._last_kill_s = 0.0  #: when the last process was found and killed
+        self._check_at_s: float | None = None  #: time of the next check of the killed processes
+        self._unanswered = 0  #: number of `KillChildren` requests that were not answered
+        self._wake_r, self._wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._poll = select.poll()
+        for file in (agent, self._wake_r, self._timer):
+            self._poll.register(file, select.POLLIN)
+        self._failures_r, self._failures_w = os.pipe2(os.O_CLOEXEC)  #: shared by all children
+        os.set_blocking(self._failures_r, False)
+        self._failed: dict[str, protocol.StartFailed] = {}  #: children that could not execute their program
+
+    def run(self) -> str:
+        """Serve the agent until it has exited, and kill all children. Return the final report for the leader."""
+        signal.signal(signal.SIGCHLD, lambda signum, frame: None)
+        signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
+        while not self._reader.closed:
+            ended = self._wait()
+            for message, fds in self._reader.read():  # before the lease is checked: it may have been renewed
+                self._handle(message, fds)
+            if procs.boot_ns() >= self._until_ns:
+                self._expire()
+            if (ended and self._reap()) or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
+                self._check_killed()
+            self._flush()
+            if not self._launchers.wanted:
+                self._kill_launchers()
+            elif self._started and not ended and not self._unanswered and procs.boot_ns() < self._until_ns:
+                self._fork_launchers()
+        if self._cgroups is not None:
+            self._cgroups.kill_all()
+        procs.kill_children()  # the reaper removes their cgroups, so that the report is not delayed
+        return self._final_report
+
+    def memories(self) -> list[tuple[int, str]]:
+        """Return the shared memory (a descriptor) and the box of each worker process, which may have results."""
+        return list(self._memories.values())
+
+    def ended(self) -> list[protocol.EndedCommand]:
+        """Return the commands that ended on their own and that the agent may not have handled."""
+        return list(self._ended.values())
+
+    def _wait(self) -> bool:
+        """Wait for the next event. Return whether a child may have exited."""
+        events = select.POLLIN
+        if self._unsent:
+            events |= select.POLLOUT
+        self._poll.modify(self._agent, events)
+        timeout_ms = None
+        if self._check_at_s is not None:
+            timeout_ms = max(0.0, self._check_at_s - time.monotonic()) * 1_000
+        ready = self._poll.poll(timeout_ms)
+        ended = (self._wake_r, select.POLLIN) in ready
+        if ended:
+            os.read(self._wake_r, 4_096)
+        return ended
+
+    # ---- messages of the agent
+
+    def _handle(self, request: protocol.Request, fds: list[int]) -> None:
+        match request:
+            case protocol.RenewLease(until_ns):
+                self._until_ns = max(self._until_ns, until_ns)
+                self._timer.arm(self._until_ns)
+                self._send(protocol.Alive())
+                self._sandbox.expire()
+            case protocol.SetUpWorkers(settings):
+                self._settings = settings
+                os.environ.clear()  # worker processes inherit it
+                os.environ |= settings.env
+            case protocol.StartWorker() | protocol.StartCommand() | protocol.StartHelper():
+                if procs.boot_ns() < self._until_ns:
+                    self._start(request, fds)
+                else:
+                    self._send(protocol.LeaseExpired())
+                    self._send(protocol.StartFailed(request.token, "the lease expired"))
+            case protocol.SendSignal(token, signum):
+                if token in self._pids:
+                    self._started.pop(token, None)  # only the agent knows why it was signaled
+                    self._signal(self._pids[token], signum)
+            case protocol.KillChildren():
+                self._kill_all()
+                self._unanswered += 1
+                self._check_at_s = 0.0
+                self._ended.clear()
+                for token in list(self._memories):
+                    self._drop_memory(token)
+            case protocol.Release(token):
+                self._drop_memory(token)
+                self._ended.pop(token, None)
+                if token in self._pids:  # a worker process that is no longer needed
+                    self._kill(self._pids[token])
+            case protocol.ListPids():
+                self._send(protocol.Pids(self._pids))
+            case protocol.SetFinalReport(report):
+                self._final_report = report
+        for fd in fds:
+            os.close(fd)
+
+    def _signal(self, pid: int, signum: int) -> None:
+        self._graces.pop(pid, None)
+        if signum == signal.SIGKILL or pid in self._draining:
+            self._kill(pid)
+        elif not procs.kill_group(pid, signum):
+            procs.kill(pid, signum)  # just forked: it has no process group yet
+
+    def _start(self, request: protocol.Start, fds: list[int]) -> None:
+        token = request.token
+        self._sandbox.prepare(request.box)
+        try:
+            match request:
+                case protocol.StartWorker():
+                    pid = self._start_worker(request, fds)
+                case protocol.StartCommand():
+                    pid = self._start_command(request, fds)
+                case protocol.StartHelper():
+                    self._keep_output_open(token, fds[-2:])
+                    pid = self._fork(os.fork, partial(self._run_helper, request, fds))
+        except OSError as error:
+            self._drop_memory(token)
+            self._close_output(token)
+            self._send(protocol.StartFailed(token, f"no process could be started: {error.strerror}"))
+            return
+        self._tokens[pid] = token
+        self._pids[token] = pid
+
+    def _start_worker(self, request: protocol.StartWorker, fds: list[int]) -> int:
+        self._keep_output_open(request.token, fds[-2:])
+        self._memories[request.token] = os.dup(fds[1]), request.box.path
+        pid = self._fork(os.fork, partial(self._run_worker, request, fds))
+        self._worker_pids.add(pid)
+        return pid
+
+    def _start_command(self, command: protocol.StartCommand, fds: list[int]) -> int:
+        self._keep_output_open(command.token, fds[:2])
+        launcher = self._launchers.launch(command, fds)
+        if launcher is not None:
+            pid = launcher.pid
+        else:
+            pid = self._fork(procs.fork_for_exec, partial(self._run_command, command, fds))
+        if command.task is not None:
+            self._started[command.token] = (*command.task, time.monotonic())
+        if command.grace_ms:
+            timeout_ns = 0
+            if command.timeout_ms:
+                timeout_ns = procs.boot_ns() + command.timeout_ms * 10**6
+            self._graces[pid] = command.grace_ms, timeout_ns
+        return pid
+
+    def _fork(self, fork: Callable[[], int], run: Callable[[], None]) -> int:
+        """Start a child that calls `run`, and return its pid. Raises OSError."""
+        guardian = os.getpid()
+        pid = fork()
+        if pid == 0:
+            self._run_child(guardian, run)
+        return pid
+
+    def _keep_output_open(self, token: str, write_ends: list[int]) -> None:
+        """Open a second read end of the pipes of stdout and stderr. Without it, the death of the agent would break
+        them, and a task could fail for that reason before it is killed and counted as lost."""
+        ends = self._outputs[token] = []
+        with suppress(OSError):
+            ends.extend(os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_NONBLOCK) for fd in write_ends)
+
+    def _close_output(self, token: str) -> None:
+        for fd in self._outputs.pop(token, ()):
+            os.close(fd)
+
+    def _fork_launchers(self) -> None:
+        guardian = os.getpid()
+        with suppress(OSError):  # then the next command forks, and reports the error
+            while len(self._launchers.ready) < launchers.READY_MAX:
+                name = f"l{next(self._launcher_numbers)}"
+                near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                with far:
+                    pid = procs.fork_for_exec()
+                    self._launchers.ready[pid] = Launcher(pid, near)
+                    if pid == 0:
+                        self._run_child(guardian, partial(self._run_launcher, name, far))
+                self._cgroup_names[pid] = name
+
+    # ---- in a new process
+
+    def _run_child(self, guardian: int, run: Callable[[], None]) -> Never:
+        """Set up a child, call `run`, and exit: the child must not return into the guardian's loop."""
+        try:
+            os.setsid()
+            procs.die_with_parent(guardian)
+            procs.become_subreaper()
+            signal.set_wakeup_fd(-1)
+            procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
+            procs.set_mask(signal.SIG_UNBLOCK, procs.EXIT_SIGNALS)
+            self._launchers.close_sockets()
+            run()
+            os._exit(0)
+        except BaseException:  # noqa: BLE001
+            stderr.write_or_drop(traceback.format_exc())
+        finally:
+            os._exit(70)
+
+    def _run_command(self, command: protocol.StartCommand, fds: list[int]) -> None:
+        bounded = self._cgroups is not None and self._cgroups.enter(command.token, command.limits.memory_bytes)
+        self._execute(command, fds, bounded=bounded)
+
+    def _run_launcher(self, name: str, sock: socket.socket) -> None:
+        bounded = self._cgroups is not None and self._cgroups.enter(name, 0)
+        command, fds = launchers.receive(sock)
+        if self._cgroups is not None and bounded and command.limits.memory_bytes:
+            try:
+                cgroups.limit_memory(f"{self._cgroups.path}/{name}", command.limits.memory_bytes)
+            except OSError:
+                bounded = False
+        self._execute(command, fds, bounded=bounded)
+
+    def _execute(self, command: protocol.StartCommand, fds: list[int], *, bounded: bool) -> None:
+        try:
+            program.become(command, fds, self._usual_files, lambda: self._sandbox.enter(command.box), bounded=bounded)
+        except program.CannotStart as error:
+            # all children share the pipe, so each failure is one short line, which `_failure_of` reads
+            line = json.dumps([command.token, str(error)[:_ERROR_MAX], error.final], ensure_ascii=False) + "\n"
+            os.write(self._failures_w, line.encode(errors="backslashreplace"))
+            os._exit(_NOT_STARTED)
+
+    def _replace_files(self, outputs: list[int]) -> None:
+        """Set the standard streams and close the guardian's files, in a child that does not execute a program."""
+        for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *outputs)):
+            os.dup2(fd, number)
+            os.close(fd)
+        self._agent.close()
+        self._timer.close()
+        for fd in (self._wake_r, self._wake_w, self._failures_r, self._failures_w):
+            os.close(fd)
+        for fd, _ in self._memories.values():
+            os.close(fd)
+        for other in list(self._outputs):
+            self._close_output(other)
+
+    def _run_helper(self, request: protocol.StartHelper, fds: list[int]) -> None:
+        self._replace_files(fds[1:])
+        gc.enable()
+        self._sandbox.enter(request.box)
+        self._sandbox.close()
+        helpers.run(request.call, fds[0])
+
+    def _run_worker(self, request: protocol.StartWorker, fds: list[int]) -> None:
+        assert self._settings is not None
+        token = request.token
+        procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
+        self._replace_files(fds[2:])
+        gc.enable()
+        box, cgroup, lent = request.box.path, "", tuple[int, ...]()
+        if self._cgroups is not None and self._cgroups.memory:
+            if self._sandbox.changes_user:
+                lent = self._cgroups.lend(token)
+            else:  # to enter a cgroup takes time, and most jobs have no limit
+                cgroup = f"{self._cgroups.path}/{token}"
+        self._sandbox.enter(request.box)
+        self._sandbox.close()
+        procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
+        settings = self._settings.of(token, box, cgroup, lent, preloads=request.preloads)
+        worker.serve(fds[0], fds[1], settings)
+
+    # ---- end of processes
+
+    def _kill(self, pid: int) -> None:
+        """Kill a child. Its descendants become children of this process when it is gone."""
+        self._graces.pop(pid, None)
+        if pid in self._draining:
+            self._draining[pid] = (0, *self._draining[pid][1:])
+            self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
+            self._check_at_s = 0.0
+            return
+        if pid not in self._killed:
+            self._killed[pid] = self._last_kill_s = now_s = time.monotonic()
+            self._check_at_s = min(now_s + CHECK_S, self._check_at_s or math.inf)
+        procs.kill(pid, signal.SIGKILL)
+
+    def _kill_launchers(self) -> None:
+        for pid in list(self._launchers.ready):
+            self._launchers.remove(pid)
+            self._kill(pid)
+
+    def _kill_all(self) -> None:
+        self._kill_launchers()
+        if self._cgroups is not None:
+            self._cgroups.kill_all()
+        for pid in self._tokens:
+            self._kill(pid)
+
+    def _expire(self) -> None:
+        self._timer.arm(0)
+        if self._tokens.keys() - self._killed.keys():
+            self._kill_all()
+            self._send(protocol.LeaseExpired())
+
+    def _reap(self) -> bool:
+        """Reap the exited children. Return whether there were any."""
+        ended = False
+        with suppress(ChildProcessError):
+            while (dead := os.wait4(-1, os.WNOHANG))[0]:
+                ended = True
+                self._killed.pop(dead[0], None)
+                if dead[0] in self._tokens:
+                    self._note_or_drain(*dead)
+                elif dead[0] in self._cgroup_names:
+                    self._forget_launcher(dead[0])
+        return ended
+
+    def _forget_launcher(self, pid: int) -> None:
+        if pid in self._launchers.ready:
+            self._launchers.remove(pid)
+        name = self._cgroup_names.pop(pid)
+        if self._cgroups is not None:
+            self._cgroups.end(name)
+
+    def _note_or_drain(self, pid: int, status: int, used: resource.struct_rusage) -> None:
+        grace_ms, timeout_ns = self._graces.pop(pid, (0, 0))
+        if not (grace_ms and procs.kill_group(pid, 0)):
+            self._note_exit(pid, status, used)
+            return
+        now_ns = procs.boot_ns()
+        until_ns = now_ns + grace_ms * 10**6
+        if timeout_ns:  # the wait must not cause a timeout
+            until_ns = min(until_ns, (now_ns + timeout_ns) // 2)
+        self._draining[pid] = until_ns, status, used
+
+    def _check_draining(self) -> None:
+        for pid, (until_ns, status, used) in list(self._draining.items()):
+            is_running = procs.kill_group(pid, 0)
+            if not is_running or procs.boot_ns() >= until_ns:
+                del self._draining[pid]
+                self._note_exit(pid, status, used, is_cut=is_running and until_ns > 0)
+
+    def _note_exit(self, pid: int, status: int, used: resource.struct_rusage, *, is_cut: bool = False) -> None:
+        """`is_cut`: whether other processes of a command still ran at the end of its grace period."""
+        token = self._tokens.pop(pid)
+        del self._pids[token]
+        self._close_output(token)
+        exited = self._measure(pid, token, status, used, is_cut=is_cut)
+        started = self._started.pop(token, None)
+        failure = self._failure_of(token) if exited.exit_code == _NOT_STARTED else None
+        if started is not None and failure is None:
+            placement, index, since_s = started
+            run_us = int((time.monotonic() - since_s) * 1e6)
+            self._ended[token] = protocol.EndedCommand(exited, placement, index, run_us)
+        self._exits[token] = failure or exited, set()
+
+    def _measure(
+        self, pid: int, token: str, status: int, used: resource.struct_rusage, *, is_cut: bool
+    ) -> protocol.Exited:
+        """End the cgroup of an exited child, and return the child's exit with the resources that it has used."""
+        cpu_us = int((used.ru_utime + used.ru_stime) * 1e6)
+        memory_bytes = used.ru_maxrss << 10
+        is_worker = pid in self._worker_pids
+        self._worker_pids.discard(pid)
+        cgroup = self._cgroup_names.pop(pid, token)
+        usage = self._cgroups.end(cgroup) if self._cgroups is not None else None
+        if usage is None:
+            return protocol.Exited(token, status, cpu_us, memory_bytes, is_cut)
+        if not is_worker:  # worker processes measure each of their tasks
+            cpu_us = usage.cpu_us or cpu_us
+            memory_bytes = usage.memory_bytes or memory_bytes
+        return protocol.Exited(token, status, cpu_us, memory_bytes, is_cut, usage.oom, usage.limit_bytes)
+
+    def _failure_of(self, token: str) -> protocol.StartFailed | None:
+        """Return why a child could not execute its program, or None if the program itself had this exit code."""
+        with suppress(BlockingIOError):
+            for line in os.read(self._failures_r, 1 << 16).splitlines():  # the capacity of a pipe
+                failure = protocol.StartFailed(*json.loads(line))
+                self._failed[failure.token] = failure
+        return self._failed.pop(token, None)
+
+    def _check_killed(self) -> None:
+        """Kill the processes that exited children have left, and report children that have none left.
+
+        /proc may omit a child while another one exits; that exit triggers another check."""
+        self._check_draining()
+        if self._cgroups is not None:
+            self._cgroups.sweep()
+        strays = {pid for pid in procs.children() if pid not in self._tokens and pid not in self._cgroup_names}
+        if strays:
+            spared = self._draining.keys() | self._graces.keys()  # a command may have exited since `_reap`
+            strays = {pid for pid in strays if os.getpgid(pid) not in spared}
+        new = strays - self._killed.keys()
+        for pid in new:
+            self._kill(pid)
+        now_s = time.monotonic()
+        for pid, since_s in self._killed.items():
+            if now_s - since_s >= KILL_TREE_S:  # while it hangs, its descendants do not become our children
+                procs.kill_tree(pid)
+        for token, (exit, left) in list(self._exits.items()):
+            left |= new
+            left &= strays
+            if not left:
+                del self._exits[token]
+                self._stuck.discard(token)
+                self._send(exit)
+        self._report_stuck(now_s)
+        if self._unanswered and (not self._killed or now_s - self._last_kill_s >= CLEAN_S_MAX):
+            self._send(protocol.AllKilled(), times=self._unanswered)
+            self._unanswered = 0
+        self._check_at_s = None
+        if self._killed or (self._cgroups is not None and self._cgroups.needs_sweep):
+            self._check_at_s = now_s + (CHECK_S if now_s - self._last_kill_s < STUCK_S else STUCK_CHECK_S)
+        if self._draining:  # a process may leave its group without a signal
+            self._check_at_s = now_s + CHECK_S
+
+    def _report_stuck(self, now_s: float) -> None:
+        stuck = {pid for pid, since_s in self._killed.items() if now_s - since_s >= STUCK_S}
+        if not stuck:
+            return
+        left = {token: left for token, (_, left) in self._exits.items()}
+        for token, pids in (left | {token: {pid} for token, pid in self._pids.items()}).items():
+            if pids & stuck and token not in self._stuck:
+                self._stuck.add(token)
+                self._send(protocol.Stuck(token, list(map(procs.name, pids & stuck))))
+
+    def _drop_memory(self, token: str) -> None:
+        if token in self._memories:
+            os.close(self._memories.pop(token)[0])
+
+    def _send(self, message: protocol.Response, times: int = 1) -> None:
+        self._unsent += protocol.frame(message) * times
+
+    def _flush(self) -> None:
+        try:
+            while self._unsent:
+                sent = self._agent.send(self._unsent, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                del self._unsent[:sent]
+        except BlockingIOError:
+            pass
+        except ConnectionError:
+            self._unsent.clear()  # the next read detects that the agent is gone
+
+
+def salvage_file(ended: list[protocol.EndedCommand]) -> int:
+    """Return the descriptor of a file with ended commands for the reporter; they may not fit on its command line."""
+    fd = memory_file("tiflow-ended")
+    with os.fdopen(os.dup(fd), "wb") as file:
+        file.write(msgspec.json.encode(ended))
+    return fd
