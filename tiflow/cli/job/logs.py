@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -71,7 +70,7 @@ def logs(
       tiflow job logs nightly --failed --tail 5
       tiflow job logs nightly --all -f --timestamps
       tiflow job logs nightly --task convert/3 --previous --stderr
-      tiflow job logs replicate --task worker-0 --since 10m
+      tiflow job logs mirror --task worker-0 --since 10m
     """
     from tiflow.cli.job.log_printer import LogPrinter
 
@@ -114,8 +113,7 @@ def _first_failed(client: "Client", info: "JobInfo", group: str) -> "list[TaskIn
     groups, found = groups_of(info, group), []
     total, failed = sum(one.total for one in groups), sum(one.failed for one in groups)
     if total > 1 and failed:
-        with suppress(InvalidArgument):  # masters of the previous release
-            found = list(islice(each_task(client, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
+        found = list(islice(each_task(client, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
     if len(found) == 1:
         note(f"output of failed task {task_name(found[0])}, one of {total} tasks; choose another with --task")
     elif found:
