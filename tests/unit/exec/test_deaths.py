@@ -225,7 +225,7 @@ async def test_a_command_that_ended_while_the_agent_hung_is_reported_after_the_a
     programs = shells()
     executor.signal(signal.SIGSTOP)
     go.touch()
-    await eventually(lambda: not any(map(alive, programs)))
+    await eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in programs))  # reaped by the guardian
     executor.signal(signal.SIGKILL)
     executor.process.wait()
     await leader.until(lambda: len(leader.late_events) == 2)
