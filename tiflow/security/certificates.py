@@ -27,8 +27,7 @@ from msgspec.structs import replace
 from tiflow.base.values import show
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.security.files import write_file
-from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, Principal, from_uri, to_uri
-from tiflow.security.tls import MASTER_HOST, names_of
+from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, MASTER_HOST, Principal, from_uri, to_uri
 
 CA: Final = "ca"
 HOSTS_MAX: Final = 64
@@ -194,6 +193,12 @@ def principal_of(certificate: x509.Certificate) -> tuple[str, Principal] | None:
         issued_at_ms=issued_at_ms,
         expires_at_ms=int(certificate.not_valid_after_utc.timestamp()) * 1_000,
     )
+
+
+def names_of(certificate: x509.Certificate) -> list[str]:
+    """Return the host names and the IP addresses for which a certificate is valid."""
+    names = _extension(certificate, x509.SubjectAlternativeName) or ()
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 
 def hosts_of(path: Path) -> list[str]:

@@ -18,6 +18,8 @@ VIEWER, SUBMITTER, OPERATOR, ADMIN = ROLES
 METRICS, JOIN = "metrics", "join"  #: roles of tokens that have a single purpose
 PROJECTS_MAX: Final = 32
 DEFAULT_CLUSTER: Final = "default"
+#: a name in the certificate of each master, by which callers recognize it. No real host has this name (RFC 6761)
+MASTER_HOST: Final = "master.tiflow.invalid"
 
 
 class Principal(Struct, frozen=True, cache_hash=True):
@@ -27,7 +29,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
     name: str  #: shown in the history of jobs and in the audit log
     role: str = ""  #: of users and tasks
     projects: tuple[str, ...] = ()  #: to which the role is limited; (): all
-    proof: str = ""  #: token, certificate, local (see `rpc.local`) or task; "": none
+    proof: str = ""  #: token, certificate, local (see `local_key`) or task; "": none
     proof_id: str = ""  #: id of the token, or serial number of the certificate
     issued_at_ms: int = 0  #: of the certificate, for revocations; masters sign with the time just after the last one
     expires_at_ms: int = 0  #: 0: never
@@ -83,7 +85,9 @@ def check_role(role: str, projects: tuple[str, ...], roles: tuple[str, ...] = RO
 
 def to_uri(principal: Principal, cluster: str) -> str:
     """Return the URI for a certificate, such as `tiflow://default/user/ops?role=viewer&project=a`."""
-    rights = [("role", principal.role)] * bool(principal.role) + [("project", one) for one in principal.projects]
+    rights = [("project", project) for project in principal.projects]
+    if principal.role:
+        rights.insert(0, ("role", principal.role))
     return f"tiflow://{cluster}/{principal.kind}/{quote(principal.name, '')}?{urlencode(rights)}".removesuffix("?")
 
 

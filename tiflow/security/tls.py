@@ -29,13 +29,12 @@ from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security import guest
 from tiflow.security.local_key import LocalKey
-from tiflow.security.principal import MASTER, Principal
+from tiflow.security.principal import MASTER, MASTER_HOST, Principal
 
 if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
     from cryptography import x509
 
 
-MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
 FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
 SOON_S = 14 * 86_400
@@ -213,7 +212,7 @@ class Tls(Struct, tag=True, dict=True):
         authorities, chain = self._parse(files)
         if not chain:
             return
-        from tiflow.security.certificates import is_signed
+        from tiflow.security.certificates import is_signed, names_of
 
         first, last, now = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc, datetime.now(UTC)
         if not first <= now <= last:
@@ -504,16 +503,6 @@ def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as error:
         raise InvalidArgument(f"{key} = {path}: must be a PEM certificate ({error})") from None
-
-
-def names_of(certificate: "x509.Certificate") -> list[str]:
-    from cryptography import x509
-
-    try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return []
-    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 
 def covers(name: str, host: str) -> bool:

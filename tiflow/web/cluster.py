@@ -13,10 +13,10 @@ from tiflow.spec.parse import parse_labels
 from tiflow.spec.views import ProjectInfo
 from tiflow.web.engine import Executor, Master, executor_view, master_view
 from tiflow.web.errors import Unimplemented
-from tiflow.web.route import Call, Page
+from tiflow.web.route import Call, Paging
 
 
-class ExecutorFilter(Page, frozen=True):
+class ExecutorFilter(Paging, frozen=True):
     state: tuple[Literal["alive", "draining", "drained", "gone"], ...] = ()
     label: Annotated[tuple[str, ...], Meta(description="`key=value`; all must match")] = ()
     q: Annotated[str, Meta(description="a part of the name")] = ""

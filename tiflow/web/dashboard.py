@@ -13,7 +13,7 @@ from starlette.routing import Route
 from tiflow.errors import NotFound
 from tiflow.web.errors import error_response
 from tiflow.web.guard import PAGES
-from tiflow.web.route import Master, accepts_gzip
+from tiflow.web.route import MasterApi, accepts_gzip
 
 DIRECTORY = Path(__file__).with_name("static")
 _TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -26,7 +26,7 @@ class _File(Struct, frozen=True):
     tag: str
 
 
-def dashboard_routes(master: Master, cluster_name: str) -> list[Route]:
+def dashboard_routes(master: MasterApi, cluster_name: str) -> list[Route]:
     files: dict[str, _File] = {}
 
     async def serve(request: Request) -> Response:

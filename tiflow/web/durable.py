@@ -16,7 +16,7 @@ from tiflow.spec.step_views import StepInfo, job_steps
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.web.engine import Job
 from tiflow.web.jobs import submitted
-from tiflow.web.route import Call, Empty, Page, Parameters
+from tiflow.web.route import Call, Empty, Paging, Parameters
 
 
 class Start(Parameters, frozen=True):
@@ -30,7 +30,7 @@ class Signal(Parameters, frozen=True):
     value: Any = None
 
 
-class StepQuery(Page, frozen=True):
+class StepQuery(Paging, frozen=True):
     start: Annotated[api.Count, Meta(description="the first step")] = 1
 
 

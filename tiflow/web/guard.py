@@ -24,7 +24,7 @@ _ADDED_HEADERS = ((b"x-content-type-options", b"nosniff"), (b"cross-origin-resou
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]*)?")
 
 
-class Guard:
+class SiteGuard:
     """ASGI middleware. `hosts` are the names of this server, and `refused` is called for each refusal."""
 
     def __init__(self, app: ASGIApp, hosts: Iterable[str], refused: Callable[[Scope], None]) -> None:

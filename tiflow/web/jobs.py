@@ -20,7 +20,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
-from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
+from tiflow.web.route import PAGE_SIZE_MAX, Call, Paging, Parameters, convert
 
 WAIT_MS_MAX = 30_000
 PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
@@ -29,7 +29,9 @@ IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets mas
 
 
 _PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter)]
-JobList = defstruct("JobList", [*_PAGE_FIELDS, ("include_config", IncludeConfig, False)], bases=(Page,), frozen=True)
+JobList = defstruct(
+    "JobList", [*_PAGE_FIELDS, ("include_config", IncludeConfig, False)], bases=(Paging,), frozen=True
+)
 
 
 class DryRun(Parameters, frozen=True):
@@ -42,7 +44,7 @@ class JobQuery(Parameters, frozen=True):
     after_revision: Annotated[api.Count, Meta(description="`wait` also ends when `revision` is higher")] = 0
 
 
-class TaskFilter(Page, frozen=True):
+class TaskFilter(Paging, frozen=True):
     group: str = ""
     state: tuple[Literal["waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped"], ...] = ()
     executor: str = ""

@@ -10,7 +10,7 @@ from msgspec.structs import fields
 
 from tiflow import __version__
 from tiflow.web.errors import Error
-from tiflow.web.route import CONSISTENCIES, PREFIX, Route
+from tiflow.web.route import CONSISTENCIES, PREFIX, RestRoute
 from tiflow.web.routes import ROUTES
 
 _NAME = {"type": "string", "examples": ["example"]}
@@ -77,11 +77,11 @@ def _spell_out_arrays(node: object) -> None:
             _spell_out_arrays(part)
 
 
-def bodies(route: Route) -> tuple[Any, ...]:
+def bodies(route: RestRoute) -> tuple[Any, ...]:
     return route.body if isinstance(route.body, tuple) else (route.body,) if route.body else ()
 
 
-def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -> dict[str, Any]:
+def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any]) -> dict[str, Any]:
     names = re.findall(r"{(\w+)}", route.path)
     parameters = [{"name": name, "in": "path", "required": True, "schema": _NAME} for name in names]
     parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]

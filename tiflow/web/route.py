@@ -43,7 +43,7 @@ LEADER_S_MAX = 1.0  #: how long `consistency=available` waits for the leader
 log = structlog.get_logger()
 
 
-class Master(Protocol):
+class MasterApi(Protocol):
     """What routes can use. Requests take the same way as those from gRPC."""
 
     subscribe: Subscribe
@@ -62,7 +62,7 @@ class Master(Protocol):
         """Wait before a slice of work, so that many streams delay the event loop no longer than one."""
 
 
-class Position(Struct, frozen=True):
+class ReplicaPosition(Struct, frozen=True):
     """How current the copy of a master is."""
 
     revision: int
@@ -97,7 +97,7 @@ class Stream(Struct, frozen=True):
     status: int = 200
 
 
-class Page(Parameters, frozen=True):
+class Paging(Parameters, frozen=True):
     page_size: Annotated[int, Meta(ge=0, description="0 means 100, and more than 1,000 means 1,000")] = PAGE_SIZE
     page_token: Annotated[str, Meta(description="`next_page_token` of the previous page")] = ""
 
@@ -109,7 +109,7 @@ class Page(Parameters, frozen=True):
 class Call(Struct):
     """A request to a route."""
 
-    master: Master
+    master: MasterApi
     by: Caller
     url_path: str
     path: dict[str, str]
@@ -159,7 +159,7 @@ class Call(Struct):
         return _digest([self.url_path, replace(self.query, page_size=0, page_token="")])[:8]
 
 
-class Route(Struct, frozen=True):
+class RestRoute(Struct, frozen=True):
     """The router, the OpenAPI document and the reference in the docs are made from these."""
 
     method: str
@@ -179,12 +179,12 @@ class Route(Struct, frozen=True):
         """The lowest role that may use it."""
         return RIGHTS[f"{self.method} {PREFIX}{self.path}"].role
 
-    async def serve(self, master: Master, request: Request, position: Position) -> Response:
+    async def serve(self, master: MasterApi, request: Request, position: ReplicaPosition) -> Response:
         response = await self._respond(master, request, position.is_leader)
         response.headers.update(position.headers())
         return response
 
-    async def _respond(self, master: Master, request: Request, is_leader: bool) -> Response:
+    async def _respond(self, master: MasterApi, request: Request, is_leader: bool) -> Response:
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 answer = await self.handler(await self._call(master, request, is_leader))
@@ -206,7 +206,7 @@ class Route(Struct, frozen=True):
             )
             return error_response(Internal(f"{type(bug).__name__}: {bug}; see the master's log"))
 
-    async def _call(self, master: Master, request: Request, is_leader: bool) -> Call:
+    async def _call(self, master: MasterApi, request: Request, is_leader: bool) -> Call:
         consistency = request.query_params.getlist("consistency") if self.method == "GET" else []
         wanted = ",".join(consistency) if consistency else "strong"
         if wanted not in CONSISTENCIES:

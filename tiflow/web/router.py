@@ -14,10 +14,10 @@ from tiflow.errors import NotFound
 from tiflow.web import openapi
 from tiflow.web.errors import WrongMethod, error_response
 from tiflow.web.members import METHODS, MemberRoutes
-from tiflow.web.route import PREFIX, Master, Position, Route
+from tiflow.web.route import PREFIX, MasterApi, ReplicaPosition, RestRoute
 from tiflow.web.routes import ROUTES
 
-Gate = Callable[[str, ASGIApp, Scope, Receive, Send], Awaitable[None]]  #: `WebGate.serve`
+RouteGate = Callable[[str, ASGIApp, Scope, Receive, Send], Awaitable[None]]  #: `WebGate.serve`
 
 
 class _OtherMethods(routing.Route):
@@ -30,7 +30,7 @@ class _OtherMethods(routing.Route):
         super().__init__(path, refuse, methods=())
 
 
-def application(routes: list[routing.Route], gate: Gate) -> Starlette:
+def application(routes: list[routing.Route], gate: RouteGate) -> Starlette:
     """Put each route behind the gate."""
     for route in routes:
         if not isinstance(route, _OtherMethods):
@@ -40,15 +40,17 @@ def application(routes: list[routing.Route], gate: Gate) -> Starlette:
     return app
 
 
-def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Position]) -> list[routing.Route]:
-    async def serve(by_method: dict[str, Route], request: Request) -> Response:
+def api_routes(
+    master: MasterApi, members: MemberRoutes, position: Callable[[], ReplicaPosition]
+) -> list[routing.Route]:
+    async def serve(by_method: dict[str, RestRoute], request: Request) -> Response:
         route = by_method["GET" if request.method == "HEAD" else request.method]
         return await route.serve(master, request, position())
 
     async def document(_: Request) -> Response:
         return Response(json.encode(await master.compute(openapi.document, None)), media_type="application/json")
 
-    paths: dict[str, dict[str, Route]] = {}
+    paths: dict[str, dict[str, RestRoute]] = {}
     for route in ROUTES:
         paths.setdefault(PREFIX + route.path, {})[route.method] = route
     routes = [routing.Route(path, partial(serve, found), methods=list(found)) for path, found in paths.items()]

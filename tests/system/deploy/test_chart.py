@@ -22,7 +22,7 @@ from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, load_master
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.security import tokens
-from tiflow.security.tls import MASTER_HOST
+from tiflow.security.principal import MASTER_HOST
 
 CHART = str(ENGINE / "helm" / "tiflow")
 HELMS = ("helm3", "helm4")

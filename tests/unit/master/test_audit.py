@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tiflow.config.security import AuditConfig
 from tiflow.master.auth import audit as module
 from tiflow.master.auth.audit import AuditLog
-from tiflow.master.auth.audit_files import AuditFiles, Entry
+from tiflow.master.auth.audit_files import AuditFiles, QueuedLine
 from tiflow.security.audit import UNKNOWN, check_chain, decode_line
 from tiflow.security.principal import STRANGER, USER, Principal
 
@@ -30,7 +30,7 @@ def rotated(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], str]
         files = AuditFiles(directory, "m1", SMALL)
         for number in range(9):
             files.append(
-                [Entry(OPS, "::1", "CancelJob", "OK", f"{start}\n\x1b\ud800" + "x" * 99 * number)], syncs=False
+                [QueuedLine(OPS, "::1", "CancelJob", "OK", f"{start}\n\x1b\ud800" + "x" * 99 * number)], syncs=False
             )
         with (directory / "audit.log").open("ab") as file:
             file.write(b'{"number":7')
@@ -56,7 +56,7 @@ def test_any_removal_change_or_insertion_is_found(rotated: tuple[list[bytes], st
 
 @pytest.mark.parametrize("intact_bytes", [0, 20, 900])
 def test_zeros_stay_in_the_log_and_are_reported(tmp_path: Path, intact_bytes: int):
-    entry, path = Entry(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
+    entry, path = QueuedLine(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
     AuditFiles(tmp_path, "m1", AuditConfig()).append([entry] * 500, syncs=False)
     path.write_bytes(damaged := path.read_bytes()[:intact_bytes].ljust(path.stat().st_size, b"\0"))
 
@@ -70,7 +70,7 @@ def test_zeros_stay_in_the_log_and_are_reported(tmp_path: Path, intact_bytes: in
 
 @pytest.mark.parametrize("rest", [b"", b'{"num'])
 def test_an_append_only_log_continues(tmp_path: Path, rest: bytes):
-    entry, path = Entry(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
+    entry, path = QueuedLine(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
     AuditFiles(tmp_path, "m1", AuditConfig()).append([entry], syncs=False)
     path.write_bytes(path.read_bytes() + rest)
     if not shutil.which("chattr") or subprocess.run(["chattr", "+a", path], check=False).returncode:

@@ -15,7 +15,7 @@ from tiflow.spec.views import JobInfo, JobPage
 from tiflow.web import bulk, jobs, results
 from tiflow.web.downloads import read_executor
 from tiflow.web.engine import EngineJob, job_view, spec_of
-from tiflow.web.guard import Guard
+from tiflow.web.guard import SiteGuard
 from tiflow.web.jobs import DryRun
 from tiflow.web.route import Call, has_too_many_values
 
@@ -93,7 +93,7 @@ async def test_each_part_of_results_and_logs_waits_for_its_turn():
 @pytest.mark.parametrize(("path", "is_open"), [("/metrics", True), ("/metrics/jobs", False)])
 async def test_other_sites_cannot_read_the_ids_of_jobs_from_metrics(path: str, is_open: bool):
     scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"host", b"evil.example")]}
-    await Guard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
+    await SiteGuard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
     assert app.called == is_open
 
 
@@ -116,7 +116,7 @@ async def test_a_body_that_another_site_can_send_is_refused(headers: dict[str, s
     headers = {"host": "localhost", "content-length": "2"} | headers
     encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
     scope = {"type": "http", "method": "POST", "path": "/api/v1/jobs", "headers": encoded}
-    await Guard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
+    await SiteGuard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
     assert app.called == passes
 
 

@@ -1,1 +1,19 @@
-"""Decides who calls a master, and whether the call is allowed."""
+"""Decides who calls a master, and records what each caller does. This code runs on every master.
+
+Before a master opens its ports, `identity` loads or creates its credentials and its first administrator's token. If
+`open-join` is set, `founding` first lets the masters of a new cluster agree on one CA.
+
+A call then takes these steps:
+
+1. A gate receives it before its body is read: `gate` on the gRPC port, and `web_gate` on the HTTP ports.
+2. `authentication` turns the token or the certificate into a principal, and checks that this proof has neither
+   expired nor been revoked. It also ends open streams when their proof becomes invalid.
+3. The role of the principal is checked against the right of the method (`tiflow.security.rights`), and
+   `rate_limits` makes the call wait if its caller has too many calls under way.
+4. A follower passes the call to the leader, with the principal in its metadata (`forwarding`).
+5. After the request is decoded, `tiflow.master.api.authorization` checks that the job belongs to one of the
+   caller's projects. `redaction` removes the parts of a job that the caller may not see.
+6. `audit` queues a line for each write and each refusal, and `audit_files` writes the lines to disk.
+
+`secret_store` encrypts the secrets of jobs, with keys that `secret_keys` keeps outside the Raft log.
+"""

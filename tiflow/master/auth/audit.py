@@ -13,7 +13,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.errors import NotFound, Unavailable
-from tiflow.master.auth.audit_files import AuditFiles, Entry
+from tiflow.master.auth.audit_files import AuditFiles, QueuedLine
 from tiflow.rpc import api
 from tiflow.rpc.status import from_rpc_error
 from tiflow.rpc.to_peers import Channels
@@ -42,9 +42,9 @@ class AuditLog:
         self._files = files
         self._position = position
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="audit")
-        self._queue: list[Entry] = []
+        self._queue: list[QueuedLine] = []
         self._lost = 0
-        self._repeats: dict[Entry, int] = {}
+        self._repeats: dict[QueuedLine, int] = {}
         self._failures: Counter[tuple[str, str]] = Counter()
         self._queued = asyncio.Event()
         self._writing = asyncio.Lock()
@@ -62,7 +62,7 @@ class AuditLog:
     ) -> None:
         """Add a line. `outcome` is the name of a gRPC status. Failures, and calls with `repeats`, are written once
         per window, and then with their count."""
-        entry = Entry(principal, peer, method[:256], outcome, subject[:256], project[:256])
+        entry = QueuedLine(principal, peer, method[:256], outcome, subject[:256], project[:256])
         has_failed = outcome not in ("OK", UNKNOWN)
         if has_failed and entry not in self._repeats:
             entry = self._bounded(entry)
@@ -75,7 +75,7 @@ class AuditLog:
 
     async def run(self) -> None:
         """Write until canceled."""
-        self._add(Entry(self._own, "", STARTED, "OK"))
+        self._add(QueuedLine(self._own, "", STARTED, "OK"))
         window_s = synced_s = time.monotonic()
         is_synced = True
         try:
@@ -93,7 +93,7 @@ class AuditLog:
                     await self._write(syncs=is_synced)
         finally:
             self._end_window()
-            self._add(Entry(self._own, "", STOPPED, "OK"))
+            self._add(QueuedLine(self._own, "", STOPPED, "OK"))
             with suppress(TimeoutError):
                 async with asyncio.timeout(SYNC_S):
                     await self._write(syncs=True)
@@ -116,18 +116,18 @@ class AuditLog:
         except OSError as error:
             raise Unavailable(f"the audit log of {self._own.name} cannot be read: {error}") from None
 
-    def _bounded(self, entry: Entry) -> Entry:
+    def _bounded(self, entry: QueuedLine) -> QueuedLine:
         """Return a new failure, or its summary, so that a flood cannot rotate the log away."""
         who, is_stranger = entry.principal, entry.principal is STRANGER
         source = who.name, entry.peer * is_stranger
         if is_stranger and self._failures["", "*"] >= FAILURES_MAX:
-            return Entry(STRANGER, "*", "*", entry.outcome)
+            return QueuedLine(STRANGER, "*", "*", entry.outcome)
         if self._failures[source] >= FAILURES_PER_CALLER_MAX:
-            return Entry(who, entry.peer, "*" if is_stranger else entry.method, entry.outcome, "*")
+            return QueuedLine(who, entry.peer, "*" if is_stranger else entry.method, entry.outcome, "*")
         self._failures.update([source, *[("", "*")] * is_stranger])
         return entry
 
-    def _add(self, entry: Entry) -> None:
+    def _add(self, entry: QueuedLine) -> None:
         if len(self._queue) >= QUEUE_MAX:
             self._lost += entry.count
             return
@@ -158,7 +158,7 @@ class AuditLog:
             del self._queue[: len(entries)]
             if lost := self._lost:
                 self._lost = 0
-                self._add(Entry(self._own, "", LOST, "OK", count=lost))
+                self._add(QueuedLine(self._own, "", LOST, "OK", count=lost))
 
 
 class AuditService:

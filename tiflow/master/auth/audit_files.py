@@ -24,7 +24,7 @@ _LINE_START = b'{"number":'
 log = structlog.get_logger()
 
 
-class Entry(Struct, frozen=True, gc=False):
+class QueuedLine(Struct, frozen=True, gc=False):
     """What is known about a line before it is written."""
 
     principal: Principal
@@ -53,7 +53,7 @@ class AuditFiles:
                     self._number = max(map(int, numbers))
                     break
 
-    def append(self, entries: Sequence[Entry], *, syncs: bool) -> None:
+    def append(self, entries: Sequence[QueuedLine], *, syncs: bool) -> None:
         number, head, data = self._number, self.head, bytearray()
         for entry in entries:
             number += 1
@@ -78,19 +78,19 @@ class AuditFiles:
         found = ((path, path.stat()) for path in self._paths())
         return [(path.open("rb"), stat.st_size) for path, stat in found if stat.st_mtime + 1 >= since_ms / 1_000]
 
-    def _rotate(self, last: Entry) -> None:
+    def _rotate(self, last: QueuedLine) -> None:
         self._path.rename(f"{self._path}.{self._number:012}")
         if old := self._paths()[: -self._config.file_backups]:
             oldest = str(int(old[-1].suffix[1:]) + 1)
             own = Principal(MASTER, self._master)
-            self.append([Entry(own, "", TRIMMED, "OK", oldest, "", last.at_ms, last.revision)], syncs=True)
+            self.append([QueuedLine(own, "", TRIMMED, "OK", oldest, "", last.at_ms, last.revision)], syncs=True)
             for path in old:
                 path.unlink()
 
     def _paths(self) -> list[Path]:
         return [*sorted(self._path.parent.glob("audit.log." + "[0-9]" * 12)), *self._path.parent.glob("audit.log")]
 
-    def _line(self, entry: Entry, number: int, previous: str) -> AuditLine:
+    def _line(self, entry: QueuedLine, number: int, previous: str) -> AuditLine:
         who = entry.principal
         texts = who.kind, who.name, f"{who.proof} {who.proof_id}".strip(), entry.peer, entry.method, entry.subject
         kind, name, proof, peer, method, subject, project = map(_text, (*texts, entry.project))

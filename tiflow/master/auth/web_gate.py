@@ -78,7 +78,7 @@ class WebGate:
                 self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
 
     def note_other_site(self, scope: Scope) -> None:
-        """Record a refusal by `Guard`. The path is left out, so that repeated refusals are equal."""
+        """Record a refusal by `SiteGuard`. The path is left out, so that repeated refusals are equal."""
         self._audit.record(STRANGER, _peer(scope), "HTTP with a foreign Host or Origin", PermissionDenied.code)
 
     def _is_open(self, row: str) -> bool:

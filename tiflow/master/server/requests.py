@@ -212,7 +212,7 @@ class RequestRouter:
         finally:
             call.cancel()  # otherwise the leader continues until a garbage collection
 
-    # ---- for the REST API: `web.route.Master`
+    # ---- for the REST API: `web.route.MasterApi`
 
     async def ask(self, request: Request[T], by: Caller) -> T:
         kind = type(request)

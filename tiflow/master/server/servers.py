@@ -23,9 +23,9 @@ from tiflow.master.sessions.message_limits import session_handler
 from tiflow.rpc.server import GuardedServer
 from tiflow.security.tls import add_port
 from tiflow.web.dashboard import dashboard_routes
-from tiflow.web.guard import Guard
+from tiflow.web.guard import SiteGuard
 from tiflow.web.members import MemberRoutes
-from tiflow.web.route import Position
+from tiflow.web.route import ReplicaPosition
 from tiflow.web.router import api_routes, application
 from tiflow.web.server import WebServer, in_use
 from tiflow.web.session import session_routes
@@ -92,7 +92,7 @@ class Servers:
         app = application([*self._monitoring.routes(), *routes], gate.serve)
         addresses = (self._config.http_addr, *self._context.replica.addresses)
         hosts = [*self._config.http.allowed_hosts, *(address_host(address) for address in addresses)]
-        guard = Guard(app, hosts, gate.note_other_site)
+        guard = SiteGuard(app, hosts, gate.note_other_site)
         server = WebServer(self._monitoring.http.middleware(guard), self._tls, connections_max)
         serving = Scope("HTTP server").spawn(server.serve(sockets=[listener]))
         try:
@@ -101,7 +101,9 @@ class Servers:
             server.stop()
             await asyncio.wait([serving])
 
-    def _position(self) -> Position:
+    def _position(self) -> ReplicaPosition:
         raft = self._context.raft
         node = raft.status()
-        return Position(self._context.state.revision, node.leader or "", node.leader_contact_ms, raft.is_leader)
+        return ReplicaPosition(
+            self._context.state.revision, node.leader or "", node.leader_contact_ms, raft.is_leader
+        )
