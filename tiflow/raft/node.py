@@ -16,7 +16,6 @@ import structlog
 from msgspec import Struct
 
 from tiflow.daemon.histogram import Histogram
-from tiflow.daemon.metrics import Histogram
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import (
     InvalidArgument,
