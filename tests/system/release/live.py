@@ -27,10 +27,12 @@ from tests.system.deploy.engine import Failed, Impossible, log, set_time_limit
 from tests.system.deploy.tools import REPOSITORY, TOOLS
 from tests.system.release import machine
 from tests.system.release.machine import HERE, Command, needed, run, try_run
-from tiflow import __version__ as VERSION
+from tiflow import __version__
 
+VERSION: Final = __version__.partition(".dev")[0]  #: a development version cannot be released
 NAME: Final = f"tiflow-{VERSION}"
 CLIENT_WHEEL: Final = f"tiflow_client-{VERSION}-py3-none-any.whl"
+REPLICATE_WHEEL: Final = f"tiflow_replicate-{VERSION}-py3-none-any.whl"
 IMAGE: Final = f"tiflow:{VERSION}"
 EMPTY: Final = "empty:test"  #: an image with Debian and Python, and nothing else
 HOST: Final = "192.0.2.1"  #: address of the registry in the namespace; helm 3 uses no TLS with 127.0.0.1
@@ -77,7 +79,8 @@ def commit_copy(checkout: Path) -> None:
         if (REPOSITORY / name).exists():
             (checkout / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(REPOSITORY / name, checkout / name, follow_symlinks=False)
-    release.replace(checkout / "CHANGELOG.md", r"^## Unreleased\n(?:(?!## ).*\n)*", "")
+    release.replace(checkout / "CHANGELOG.md", r"^## Unreleased\n(?:(?!## ).*\n)*", f"## {VERSION} - 2030-01-31\n")
+    release.replace(checkout / "tiflow/__init__.py", r"^__version__ = .*", f'__version__ = "{VERSION}"')
     run("git", "init", cwd=checkout)
     run("git", "add", "--all", cwd=checkout)
     run("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "-m", "release", cwd=checkout)
@@ -115,7 +118,7 @@ def only_the_signed_files_are_accepted(site: Site) -> None:
         assert code != 0, output
         assert words in output, output
 
-    for name in (NAME, "tiflow_client"):
+    for name in (NAME, "tiflow_client", "tiflow_replicate"):
         (unsigned := download / f"{name}-1-py3-none-any.whl").touch()
         refused(unsigned.name)
         unsigned.unlink()
@@ -143,7 +146,11 @@ with checked_out({VERSION!r}, "tiflow") as release:
     shutil.move(release.out, {str(again)!r})
 """
     run(sys.executable, "-c", script, cwd=site.checkout)
-    for name in (CLIENT_WHEEL, *(NAME + end for end in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar"))):
+    for name in (
+        CLIENT_WHEEL,
+        REPLICATE_WHEEL,
+        *(NAME + end for end in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar")),
+    ):
         assert sha256(again / name) == sha256(site.dist / name), name
 
 
@@ -190,7 +197,7 @@ def bundles_have_the_wheels_for_each_python(site: Site) -> None:
                     "--find-links",
                     bundle / "wheels",
                 ),
-                *("--requirement", bundle / "requirements.lock", "tiflow"),
+                *("--requirement", bundle / "requirements.lock", "tiflow", "tiflow-replicate"),
             )
 
 
