@@ -28,7 +28,6 @@ from tiflow.client.options import (
     checked,
     group_spec,
     in_project,
-    is_fast,
     job_spec,
     outputs,
     with_follow_ups,
@@ -40,8 +39,8 @@ from tiflow.client.target import choose, is_in_task
 from tiflow.client.tokens import Tokens
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
-from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import saved_ca_path
@@ -173,7 +172,6 @@ class Client(JobMethods):
         if "_own_blobs" in vars(self):
             self._blobs.close()
         self._masters.close()
-        self._executors.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the client for functions of a script that refer to it. Each worker process connects only once."""
@@ -524,9 +522,7 @@ class Client(JobMethods):
         group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
             self._has_same_python = submission.usable_slots(self._masters, group.selectors) > 0
-        fast = is_fast(options)
-        job = self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
-        return JobHandle(self, job.id, job.uid, fast=True, _is_awaited=True) if fast else job
+        return self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
 
     def run_job(
         self,

@@ -12,8 +12,7 @@ from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.reports.journal import Journal
 from tiflow.exec.worker.main import Settings
-from tiflow.rpc.masters import Masters
-from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security.tls import Credentials
 
 

@@ -45,6 +45,7 @@ LOCK_S_MAX = 10.0  #: time that an earlier guardian on the same directory gets t
 FILES_PER_SLOT = 18
 FILES_PER_BLOCKED = 6  #: files of a task that waits for other jobs: one worker process or command
 OTHER_FILES = 100  #: connections, and results and logs that are read
+DATA_MAGIC = "tiflow-executor-1"  #: marks the data directories that tiflow can read
 
 log = structlog.get_logger()
 
@@ -137,23 +138,34 @@ def lock(data_dir: str, wait_s: float = LOCK_S_MAX) -> Iterator[int]:
 
 class _Saved(Struct):
     uid: str
+    magic: str = ""  #: DATA_MAGIC; development versions before 0.1.0.dev0 wrote none
 
 
 def identity(data_dir: str) -> str:
     """Return the uid of the executor that owns this directory. The first start generates it."""
     path = Path(data_dir, "executor.json")
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Saved).uid
+        saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
     except FileNotFoundError:
-        uid = new_uid(SystemRandom())
+        return _create_identity(path)
     except msgspec.MsgspecError as error:
         raise FailedPrecondition(
             f"{path} is damaged ({error}); remove it, and this executor gets a new identity"
         ) from None
+    if saved.magic != DATA_MAGIC:
+        raise FailedPrecondition(
+            f"data-dir = {data_dir}: was written by a development version of tiflow whose data cannot be read; start "
+            "this executor with an empty directory"
+        )
+    return saved.uid
+
+
+def _create_identity(path: Path) -> str:
+    uid = new_uid(SystemRandom())
     draft = path.with_suffix(".tmp")
     with open(draft, "wb") as file:
         os.fchmod(file.fileno(), 0o600)
-        file.write(msgspec.json.encode(_Saved(uid)))
+        file.write(msgspec.json.encode(_Saved(uid, DATA_MAGIC)))
         file.flush()
         os.fsync(file.fileno())
     draft.rename(path)

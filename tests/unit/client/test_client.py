@@ -645,7 +645,7 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
     master.add_job("a", 2)
     master.add_row("a", 0, 2, values([4, "0" * 64], "small"), executor="dead", address="127.0.0.1:1")
     master.end("a")
-    master.executors = [ExecutorInfo(uid="dead", name="e0", address="127.0.0.1:1", state="gone")]
+    master.executors.append(ExecutorInfo(uid="dead", name="e0", address="127.0.0.1:1", state="gone"))
 
     def rerun(request: api.RerunLost) -> None:
         assert (request.id, request.uid, request.row, request.index) == ("a", 7, 0, 0)

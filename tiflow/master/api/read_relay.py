@@ -10,7 +10,7 @@ import grpc
 
 from tiflow.errors import Unavailable
 from tiflow.master.context import Context
-from tiflow.rpc import api, to_masters
+from tiflow.rpc import api
 from tiflow.rpc.executor_calls import read_error
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import ADMIN, Caller
@@ -18,7 +18,7 @@ from tiflow.security.principal import ADMIN, Caller
 STREAMS_MAX = 256  #: for each method, so that readers who wait for output cannot block results
 OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
 #: a fixed window: gRPC would let the buffer of a stream grow with the speed of the network
-_OPTIONS = (*to_masters.OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
+_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10))
 
 
 class ReadRelay:
