@@ -26,7 +26,7 @@ def main() -> None:
     server = new_server(sync=True)
     try:
         server.start()
-        measure("MariaDB", server.create_database(f"tiflow_{uuid4().hex[:12]}"))
+        measure("mirrored to MariaDB", server.create_database(f"tiflow_{uuid4().hex[:12]}"))
     finally:
         server.remove()
 

@@ -131,10 +131,12 @@ groups:
       - alert: TiflowMetadataBehind
         expr: |
           max(tiflow_metadata_available{job="tiflow"}) == 0 or max(tiflow_metadata_lag_revisions{job="tiflow"}) > 10000
+          or max(tiflow_metadata_lag_seconds{job="tiflow"}) > 60 or max(tiflow_metadata_refused_jobs{job="tiflow"}) > 0
+          or max(tiflow_archive_available{job="tiflow"}) == 0
         for: 15m
         labels: {severity: ticket, job: tiflow}
         annotations:
-          summary: "The metadata database is down or far behind."
+          summary: "The metadata database is down or has a backlog, or the archive has an error."
           runbook_url: docs/runbooks.md#tiflowmetadatabehind
       - alert: TiflowCertificateExpires
         expr: |

@@ -3,6 +3,9 @@
 serverMaster:
   replicas: 1
   storage: {size: 1Gi}
+  config: |
+    [archive]
+    size-max = "256MiB"
   podDisruptionBudget: {enabled: false}
   resources:
     requests: {cpu: 50m, memory: 128Mi}

@@ -48,6 +48,7 @@ serverMaster:
   config: ""
   logLevel: info
   storage:
+    # For the archive ([archive] size-max, 4 GiB by default).
     # Also for the data of schedules, and for all data while fewer than two nodes have an executor (docs/storage.md).
     size: 10Gi
     # Empty: global.storageClass, or the default of the cluster; "-": none. Also: accessModes, labels, annotations.
@@ -233,7 +234,7 @@ backup:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 2Gi}
 
-# Database for the history of jobs.
+# Database that mirrors all jobs, and keeps them after they have expired on the masters.
 metadata:
   mysql:
     # Install MySQL with this chart, in one pod. For production, use your own server (externalUrlSecret).
