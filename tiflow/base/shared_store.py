@@ -34,7 +34,7 @@ def check_url(url: str, key: str) -> None:
 
 
 def is_directory(name: str) -> bool:
-    """Whether a cluster can have its results in this directory of a store. Older releases use the top: ""."""
+    """Whether a cluster can have its results in this directory of a store. "" is the top of the store."""
     return re.fullmatch(r"(cluster-[0-9a-f]{1,32})?", name) is not None
 
 

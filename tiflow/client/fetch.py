@@ -157,12 +157,7 @@ class Fetcher:
     def _url(self, kept: Kept) -> str:
         """Return the URL that a result must have in the shared store; "" if the cluster has none."""
         if self._store is None:
-            try:
-                self._store = self._masters.call(api.GetResultStore())
-            except FailedPrecondition as error:  # the method is unknown
-                raise FailedPrecondition(
-                    "the masters are too old to name the shared store of results; upgrade them, and set results.store"
-                ) from error
+            self._store = self._masters.call(api.GetResultStore())
         task = self._uid, kept.group, kept.index, kept.attempt
         directory = shared_store.directory_of(self._store, kept.url)
         return self._store and shared_store.result_url(self._store, directory, *task)
@@ -190,7 +185,7 @@ class Fetcher:
             except NotFound as error:
                 raise _Missing from error
             except FailedPrecondition:
-                continue  # it is too old, or has another store
+                continue  # the executor has another store
             except TiflowError as error:
                 reason = str(error)
         return reason or self._read_store(kept)

@@ -299,7 +299,7 @@ class Driver:
         )
 
     def _after_hello(self) -> None:
-        self._formats |= {name: max(1, hello.format) for name, hello in self._transport.greetings().items()}
+        self._formats |= {name: hello.format for name, hello in self._transport.greetings().items()}
         self._try_to_form_cluster()
         self._check_for_lost_entries()
 

@@ -51,7 +51,7 @@ class Overview(Struct, frozen=True):
     tasks_waiting: int
     metadata: MetadataInfo
     warning: str  #: why problems may be missing; "" if none are
-    revision: int | None = None  #: of the state; this and the next fields are empty if the leader is too old for them
+    revision: int | None = None  #: of the state
     changed_at_ms: Millis | None = None  #: time of the last change of the state
     format: int | None = None  #: of the log
     versions: dict[str, int] = {}  #: number of executors by release, without those that are gone

@@ -59,8 +59,8 @@ async def get_logs(call: Call) -> Stream:
     if EVENTS in call.headers.get("accept", ""):
         return Stream(kept_alive(_events(call, request), b":\n\n"), EVENTS, headers)
     wanted = _RANGE.fullmatch(call.headers.get("range", ""))
-    if wanted and (partial := await _range(call, request, wanted[1], wanted[2])):
-        return partial
+    if wanted:
+        return await _range(call, request, wanted[1], wanted[2])
     parts = _text(call, request)
     return Stream(kept_alive(parts, b"") if query.follow else parts, TEXT, headers)
 
@@ -109,16 +109,14 @@ async def _text(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, No
             yield chunk.data
 
 
-async def _range(call: Call, request: pb.LogsRequest, first: str, last: str) -> Stream | None:
-    """Return a part of the log; None if the executor is too old to know offsets."""
+async def _range(call: Call, request: pb.LogsRequest, first: str, last: str) -> Stream:
+    """Return a part of the log."""
     if not request.stream or request.follow or request.tail_bytes or request.since_ms:
         raise InvalidArgument("Range: needs stream=stdout or stream=stderr, without follow, tail_bytes and since_ms")
     request.tail_bytes = 1
     async with aclosing(_chunks(call, request)) as chunks:
         tail = await anext(chunks, pb.LogChunk())
     request.tail_bytes, request.attempt, size = 0, tail.attempt, tail.end
-    if tail.data and not size:
-        return None
     start = int(first) if first else max(0, size - int(last))
     stop = min(size, int(last) + 1) if first and last else size
     if start >= stop:

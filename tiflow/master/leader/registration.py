@@ -150,7 +150,6 @@ class Registration:
                     cluster_id=self._raft.cluster_id,
                     replaces=state.restored_from,
                     histories=[pb.History(id=one.id, after=one.after) for one in lineage],
-                    # an open cluster may have clients of the previous release, which know only the top directory
                     store_dir=f"cluster-{lineage[-1].id}",
                     incarnation=executor.incarnation,
                     term=self._term.number,
