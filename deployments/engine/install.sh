@@ -20,7 +20,7 @@ Usage: install.sh [OPTION...] [COMMAND]
 
   (no command)      install the release in wheels/ beside this script, without a network, and make it current
   WHEEL             install this file and make it current; download the dependencies in requirements.lock, which must
-                    be in the directory of the wheel or in its parent
+                    be in the directory of the wheel or in its parent. A wheel of tiflow-replicate beside it is installed, too
   rollback          make the previous version current
   use VERSION       make an installed version current
   list              list the installed versions, and the processes that run them

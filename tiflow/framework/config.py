@@ -2,14 +2,19 @@
 
 from collections.abc import Collection, Iterable, Mapping
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 from msgspec import Struct
 
-from tiflow.base.toml import suggest, type_error
+from tiflow.base.startup import Deferred
 from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from tiflow.base import toml
+else:
+    toml = Deferred("tiflow.base.toml")  # only errors need it, and it would delay the start of every member
 
 S = TypeVar("S", bound=Struct)
 
@@ -32,7 +37,7 @@ def parse_config(config: Mapping[str, Any], schema: type[S], *, secret_keys: Col
     except msgspec.ValidationError as error:
         if any(str(error).endswith(f".{key}`") for key in secret_keys):
             raise ValueError(str(error).replace("`$.", "`")) from None  # msgspec names only the type of the value
-        raise ValueError(str(type_error(error, config, str))) from None
+        raise ValueError(str(toml.type_error(error, config, str))) from None
 
 
 def check_selectors(selectors: Iterable[str], key: str) -> None:
@@ -86,7 +91,7 @@ def _check_table(table: Any, schema: type[Struct], path: str, secret_keys: Colle
         raise ValueError(f"{setting(path[:-1], table)}: must be a table with the keys {', '.join(fields)}")
     for key, value in table.items():
         if key not in fields:
-            raise ValueError(f"unknown key {setting(f'{path}{key!s:.80}', value)}; {suggest(str(key), fields)}")
+            raise ValueError(f"unknown key {setting(f'{path}{key!s:.80}', value)}; {toml.suggest(str(key), fields)}")
         _check_value(value, fields[key].type, f"{path}{key}.", secret_keys)
     for key, field in fields.items():
         if field.required and key not in table:
