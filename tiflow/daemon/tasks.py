@@ -12,11 +12,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
 
-import structlog
-
 T = TypeVar("T")
-
-log = structlog.get_logger()
 
 
 class Scope:
@@ -125,6 +121,9 @@ class Scope:
         error = task.exception()
         if error is None or isinstance(error, expected):
             return
+        import structlog  # only now, because the processes of members use scopes and must start fast
+
+        log = structlog.get_logger()
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)
         if on_error is not None:
             on_error()

@@ -17,6 +17,7 @@ from zlib import crc32
 import structlog
 from msgspec import msgpack
 
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.agent.batch_size import BATCH_TASKS_MAX
@@ -56,6 +57,7 @@ class AttemptStore:
         self._path = path
         self._bytes_max = bytes_max
         self._pending: list[tuple[Any, ...]] = []
+        self._tasks = Scope("attempt store")
         self._writing: asyncio.Task[None] | None = None
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="tiflow-attempts")
         self._db: sqlite3.Connection | None = None
@@ -70,14 +72,12 @@ class AttemptStore:
             end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, one.error[:REASON_CHARS_MAX])
             self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end))
         if self._writing is None or self._writing.done():
-            self._writing = asyncio.create_task(self._write_soon())
+            self._writing = self._tasks.spawn(self._write_soon())
 
     async def read(self, request: pb.AttemptsRequest) -> bytes:
         """Return a list of `Attempt` as msgpack. Raises Unavailable."""
-        job, select = (
-            (request.job_uid, crc32(request.cluster_id.encode())),
-            _of_tasks if request.tasks else _of_period,
-        )
+        job = request.job_uid, crc32(request.cluster_id.encode())
+        select = _of_tasks if request.tasks else _of_period
         await self.flush()
         return await self._run(
             lambda db: msgpack.encode([Attempt(request.executor, *row) for row in select(db, job, request)])
@@ -96,6 +96,7 @@ class AttemptStore:
                 await asyncio.shield(self._run(lambda db: self._write(db, rows)))  # a reader may be canceled
 
     async def close(self) -> None:
+        await self._tasks.close()
         await self.flush()
         await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
 
@@ -109,8 +110,8 @@ class AttemptStore:
             await asyncio.sleep(WRITE_S)
             await self.flush()
 
-    async def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._transaction, work)
+    def _run(self, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, self._transaction, work)
 
     def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
         try:
@@ -161,7 +162,8 @@ def _of_period(db: sqlite3.Connection, job: tuple[int, int], request: pb.Attempt
     count, outcomes, first_ms, last_ms = db.execute(
         f"SELECT count(*), count(DISTINCT outcome), min(started_ms), max(started_ms) {where}", values
     ).fetchone()
-    if count <= (limit := min(request.limit, ATTEMPTS_MAX)):
+    limit = min(request.limit, ATTEMPTS_MAX)
+    if count <= limit:
         return db.execute(f"SELECT {_EACH} {where}", values).fetchall()
     width_ms = (last_ms - first_ms) // max(1, limit // outcomes) + 1
     merged = f"SELECT {_MERGED} {where} GROUP BY (started_ms - ?) / ?, outcome"

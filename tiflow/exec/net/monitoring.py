@@ -11,6 +11,7 @@ from starlette.applications import Starlette
 from tiflow import __version__
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
+from tiflow.daemon.tasks import Scope
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.disk import DiskMonitor
 from tiflow.exec.linux.procs import now
@@ -42,14 +43,14 @@ class Monitoring:
         )
         server = WebServer(app, tls, CONNECTIONS_MAX)
         with listen(address, "--http-addr") as listener:
-            serving = asyncio.create_task(server.serve(sockets=[listener]))
-            measuring = asyncio.create_task(self._process.measure_lag())
-            try:
-                yield
-            finally:
-                server.stop()
-                measuring.cancel()
-                await asyncio.gather(serving, measuring, return_exceptions=True)
+            async with Scope("monitoring") as tasks:
+                serving = tasks.spawn(server.serve(sockets=[listener]))
+                tasks.spawn(self._process.measure_lag())
+                try:
+                    yield
+                finally:
+                    server.stop()
+                    await asyncio.wait([serving])
 
     @property
     def _connected(self) -> bool:

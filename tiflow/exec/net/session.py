@@ -23,6 +23,7 @@ from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup
+from tiflow.daemon.tasks import first
 from tiflow.exec.agent.core import LARGE_BACKLOG
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
@@ -300,22 +301,14 @@ class Session:
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
         self.is_open = True
-        receiving = asyncio.create_task(self._receive(stream))
-        tasks = [receiving, asyncio.create_task(self._send(stream)), asyncio.create_task(self._watch_leader())]
+        loops = [self._receive(stream), self._send(stream), self._watch_leader()]
         if welcome.relayed_from:
             log.warning("session_relayed", by=address, unreachable_leader=welcome.relayed_from)
-            tasks.append(asyncio.create_task(self._leave_relay(welcome.relayed_from)))
+            loops.append(self._leave_relay(welcome.relayed_from))
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
-            # after a goodbye the leader closes the stream
-            await asyncio.wait([receiving], timeout=GOODBYE_S_MAX)
+            await first(*loops)
         finally:
             self.is_open = False
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
             log.info("session_closed", address=address)
 
     def _hello(self) -> pb.Hello:
@@ -457,6 +450,7 @@ class Session:
             if self._closing:
                 await stream.write(pb.ExecutorMessage(goodbye=pb.Goodbye()))
                 await stream.done_writing()
+                await asyncio.sleep(GOODBYE_S_MAX)  # `_receive` ends sooner if the leader closes the stream
                 return
             if self._agent.lapsed:
                 raise _Disconnect("the lease is lost")

@@ -14,7 +14,7 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.blobs import Blobs
 from tiflow.exec.prepare.envs.cache import Environments
 from tiflow.exec.prepare.project_groups import ProjectGroups
-from tiflow.exec.prepare.step import NotYet, current_activities
+from tiflow.exec.prepare.step import STEP_ERRORS, NotYet, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc import api
 from tiflow.spec.failures import CannotRun, cut
@@ -65,15 +65,13 @@ class Preparer:
         current_activities.set(activities)
         error: Exception | None = None
         try:
-            assignment = await self.blobs.prepare(assignment)
-            assignment = await self.task_files.prepare(assignment)
-            assignment = await self._environments.prepare(assignment)
-            assignment = await self._project_groups.prepare(assignment)
-        except (CannotRun, NotYet, OSError, TiflowError) as problem:
+            with bugs_fail_tasks(assignment.job_id):
+                assignment = await self.blobs.prepare(assignment)
+                assignment = await self.task_files.prepare(assignment)
+                assignment = await self._environments.prepare(assignment)
+                assignment = await self._project_groups.prepare(assignment)
+        except STEP_ERRORS as problem:
             error = problem
-        except Exception as bug:  # it must not leave the tasks waiting forever
-            log.exception("preparation_failed", job=assignment.job_id)
-            error = bug
         is_released = isinstance(error, NotYet)
         if isinstance(error, NoSpace):
             is_released = await self._is_better_elsewhere(assignment, error)

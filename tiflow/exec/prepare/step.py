@@ -8,12 +8,35 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+import structlog
+
+from tiflow.errors import TiflowError
+from tiflow.spec.failures import CannotRun
+
 #: what the current preparation is doing, with the innermost activity last
 current_activities: ContextVar[list[str]] = ContextVar("activities")
+
+log = structlog.get_logger()
 
 
 class NotYet(Exception):
     """The tasks cannot start for a while, and the leader knows it. They are released, and not counted as failed."""
+
+
+STEP_ERRORS = (CannotRun, NotYet, OSError, TiflowError)
+
+
+@contextmanager
+def bugs_fail_tasks(job_id: str) -> Iterator[None]:
+    """Log an unexpected exception, and turn it into an OSError. Steps work on the input of users, so such an
+    exception must fail the tasks of that job, and must neither leave them waiting nor stop the executor."""
+    try:
+        yield
+    except STEP_ERRORS:
+        raise
+    except Exception as bug:
+        log.exception("preparation_failed", job=job_id)
+        raise OSError(str(bug) or type(bug).__name__) from bug
 
 
 @contextmanager

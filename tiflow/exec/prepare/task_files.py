@@ -11,10 +11,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import groupby
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from tiflow.base import terminal
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.boxes.pool import REMOVER
@@ -22,6 +24,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.earlier_outputs import EarlierGroup, Lost, Output
+from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks
 from tiflow.spec import packs
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
@@ -32,6 +35,15 @@ RETRY_S = 0.5
 SWEEP_S = 1.0
 IDLE_S_MAX = 30.0  #: time for which the files that all tasks of a group need wait for further tasks
 PARALLEL_FILES = 4
+
+
+class _Key(NamedTuple):
+    """Identifies a download."""
+
+    group: EarlierGroup
+    revision: int
+    start: str  #: the directory in which the tasks start
+    tasks: range | None  #: the tasks whose files it has, or None for all tasks
 
 
 @dataclass
@@ -53,15 +65,15 @@ class TaskFiles:
         self._root = f"{layout.public_dir(context.data_dir)}/outputs"
         self._reserve_bytes = context.config.retention.disk_reserve.bytes
         self._groups: dict[tuple[str, int, str], EarlierGroup] = {}  #: by id and uid of the job, and name
-        #: by group, its revision, where tasks start, and the tasks whose files it has (None: all)
-        self._downloads: dict[tuple[EarlierGroup, int, str, range | None], _Download] = {}
+        self._downloads: dict[_Key, _Download] = {}
         self._preparing = 0
         self._gone: dict[str, tuple[float, float]] = {}  #: by uid: when it was found gone first, and last
         remove_tree(self._root)
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """See `step.py`. The attachments must have been fetched."""
-        if (files := assignment.spec.files) is None:
+        files = assignment.spec.files
+        if files is None:
             return assignment
         sent = (one for one in assignment.spec.attachments if one.role == "pack")
         found = [Pack(f"{assignment.blob_dir}/{one.blob.sha256}", one.start, one.stop) for one in sent]
@@ -83,7 +95,10 @@ class TaskFiles:
         needed = sum(
             one.blob.size_bytes for one in assignment.spec.attachments if one.role == "pack" and not one.stop
         )
-        if needed and assignment.start_in_copy is not None and (free := await self._free_bytes()) < needed:
+        if not needed or assignment.start_in_copy is None:
+            return
+        free = await self._free_bytes()
+        if free < needed:
             raise NoSpace(unpacking.lack_of_room(needed, free))
 
     async def run(self) -> None:
@@ -95,13 +110,13 @@ class TaskFiles:
                 download.placements = set(filter(self._agent.has, download.placements))
                 if download.placements:
                     download.used_s = time.monotonic()
-                elif key[3] or not download.task.done() or time.monotonic() - download.used_s > IDLE_S_MAX:
+                elif key.tasks or not download.task.done() or time.monotonic() - download.used_s > IDLE_S_MAX:
                     self._discard(key)
             if not self._preparing:
-                used = {key[0] for key in self._downloads}
+                used = {key.group for key in self._downloads}
                 self._groups = {key: group for key, group in self._groups.items() if group in used}
 
-    def _discard(self, key: tuple[EarlierGroup, int, str, range | None]) -> None:
+    def _discard(self, key: _Key) -> None:
         download, loop = self._downloads.pop(key), asyncio.get_running_loop()
         assert download.task is not None
         download.task.cancel()
@@ -121,7 +136,8 @@ class TaskFiles:
                     raise NoSpace(f"{what} cannot be fetched: {error}; free disk space there") from None
                 raise OSError(f"{what} cannot be fetched: {error}") from None
             except TiflowError as error:
-                if time.monotonic() > (until_s := until_s or time.monotonic() + WAIT_S_MAX):
+                until_s = until_s or time.monotonic() + WAIT_S_MAX
+                if time.monotonic() > until_s:
                     remedy = "retry the job when they are available, or submit it again"
                     raise Unavailable(f"{what} cannot be fetched: {error}; {remedy}") from None
             await asyncio.sleep(RETRY_S)
@@ -131,7 +147,7 @@ class TaskFiles:
         while True:
             revision = await group.refresh(assignment.placement)
             try:
-                return await self._download((group, revision, assignment.start_in_copy or "", tasks), assignment)
+                return await self._download(_Key(group, revision, assignment.start_in_copy or "", tasks), assignment)
             except Lost as lost:
                 if lost.is_gone and self._may_return(lost.executor):
                     await asyncio.sleep(RETRY_S)
@@ -148,11 +164,12 @@ class TaskFiles:
         self._gone[executor] = since_s, now_s
         return now_s - since_s < WAIT_S_MAX
 
-    async def _download(self, key: tuple[EarlierGroup, int, str, range | None], assignment: Assignment) -> Pack:
-        group, _, _, tasks = key
-        if (download := self._downloads.get(key)) is None:
+    async def _download(self, key: _Key, assignment: Assignment) -> Pack:
+        download = self._downloads.get(key)
+        if download is None:
             download = self._downloads[key] = _Download(f"{self._root}/{os.urandom(16).hex()}")
-            download.task = asyncio.create_task(self._fetch(download, group, key[2], tasks))
+            fetching = self._fetch(assignment.job_id, download, key)
+            download.task = self._context.tasks.spawn(fetching, expected=STEP_ERRORS)
         assert download.task is not None
         download.placements.add(assignment.placement)
         download.used_s = time.monotonic()
@@ -162,9 +179,16 @@ class TaskFiles:
             if self._downloads.get(key) is download:
                 self._discard(key)
             raise
-        return Pack(f"{download.directory}/pack", *((tasks.start, tasks.stop) if tasks else (0, 0)))
+        path = f"{download.directory}/pack"
+        if key.tasks:
+            return Pack(path, key.tasks.start, key.tasks.stop)
+        return Pack(path, 0, 0)
 
-    async def _fetch(self, download: _Download, group: EarlierGroup, start: str, tasks: range | None) -> None:
+    async def _fetch(self, job_id: str, download: _Download, key: _Key) -> None:
+        with bugs_fail_tasks(job_id):
+            await self._fetch_files(download, key.group, key.start, key.tasks)
+
+    async def _fetch_files(self, download: _Download, group: EarlierGroup, start: str, tasks: range | None) -> None:
         outputs = await group.outputs(tasks)
         if tasks is None and len(outputs) > TASK_FILES_MAX:
             raise CannotRun(
@@ -182,17 +206,13 @@ class TaskFiles:
                 await group.download(output, f"{download.directory}/{number}")
                 download.missing_bytes -= output.size_bytes
 
-        fetching = [asyncio.create_task(fetch_some()) for _ in range(PARALLEL_FILES)]
-        try:
-            await asyncio.gather(*fetching)
-        finally:
-            for one in fetching:
-                one.cancel()
-            await asyncio.wait(fetching)
+        async with Scope("download") as scope:
+            await asyncio.gather(*(scope.spawn(fetch_some(), expected=(Exception,)) for _ in range(PARALLEL_FILES)))
 
     async def _check_room(self) -> None:
         free = await self._free_bytes()
-        if free < (needed := sum(one.missing_bytes for one in self._downloads.values())):
+        needed = sum(one.missing_bytes for one in self._downloads.values())
+        if free < needed:
             raise NoSpace(
                 f"this executor needs {terminal.size(needed)} of disk space, and has {terminal.size(max(free, 0))}"
             )

@@ -167,9 +167,10 @@ class CommandDriver(ProgramDriver[CommandProcess]):
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
                 outcome.result = await command.keep(self._context.settings.keeper(command.box.path))
-        except (ResultTooLarge, OSError) as problem:
-            command.note(f"tiflow: {problem}")
-            outcome.error = outcome.error or cut(str(problem))
+        except Exception as problem:  # noqa: BLE001  see `_describe_problem`
+            error = self._describe_problem(run, problem)
+            command.note(f"tiflow: {error}")
+            outcome.error = outcome.error or error
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
 
 

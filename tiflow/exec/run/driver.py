@@ -11,11 +11,13 @@ from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
+from tiflow.exec.data.results import ResultTooLarge
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
 )
 from tiflow.exec.run.output_files import OutputCollector
+from tiflow.spec.failures import cut
 from tiflow.spec.notifications import event_variables
 
 #: The number of a batch, the index of its running task, and the time at which that task started (see `procs.now`).
@@ -122,6 +124,14 @@ class Driver(ABC, Generic[P]):
         if self._context.settings.results_url:
             with suppress(OSError):
                 layout.mark_shared(self._context.data_dir, run.assignment.job_uid)
+
+    def _describe_problem(self, run: Run, problem: Exception) -> str:
+        """Return the error of a task whose result or files could not be stored. A task controls what it leaves
+        behind, so even an unexpected exception fails only that task. Such an exception is logged."""
+        if isinstance(problem, OSError | ResultTooLarge):
+            return cut(str(problem))
+        log.error("task_outputs_failed", job=run.assignment.job_id, exc_info=problem)
+        return cut(f"the executor cannot store the outputs of this task: {type(problem).__name__}: {problem}")
 
     def _log_failure(self, run: Run, error: str) -> None:
         log.debug("task_failed", job=run.assignment.job_id, group=run.assignment.group, error=error)

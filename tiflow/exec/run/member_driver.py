@@ -70,6 +70,6 @@ class MemberDriver(ProgramDriver[MemberProcess]):
             return member_protocol.End(error=outcome.error or "the process exited without reporting a result")
         try:
             keeping.keep_result(member.box.path, keeping.task_of(member.run, member.run.start), member.end.result)
-        except OSError as problem:
-            return member_protocol.End(error=str(problem))
+        except Exception as problem:  # noqa: BLE001  see `_describe_problem`
+            return member_protocol.End(error=self._describe_problem(member.run, problem))
         return member.end

@@ -9,6 +9,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeAlias
 
 import grpc
@@ -127,10 +128,17 @@ class Members:
     # ---- life cycle of a member
 
     def begin(self, member: MemberProcess) -> None:
-        """Serve and watch a member whose process was started."""
+        """Serve and watch a member whose process was started. A member controls what it sends, so an unexpected
+        exception fails only that member."""
         self._here[member.key] = member
-        member.serving = self._context.tasks.spawn(self._serve(member))
-        member.watching = self._context.tasks.spawn(self._watch(member))
+        fail = partial(self._kill, member, "the executor has failed to serve this member; see the executor's log")
+        member.serving = self._context.tasks.spawn(self._serve(member), on_error=fail)
+        member.watching = self._context.tasks.spawn(self._watch(member), on_error=fail)
+
+    def _kill(self, member: MemberProcess, error: str) -> None:
+        """Kill a member, which fails with `error` unless it has reported its end."""
+        member.end = member.end or member_protocol.End(error=error)
+        self._context.guardian.signal(member.token, signal.SIGKILL)
 
     async def _watch(self, member: MemberProcess) -> None:
         """Report a member that is stuck, and then kill it."""
@@ -148,8 +156,7 @@ class Members:
                 self._context.guardian.signal(member.token, member_protocol.PRINT_STACKS)
             if liveness.stuck != reported:
                 self._next_report(member).message.stuck = reported = liveness.stuck
-        member.end = member.end or member_protocol.End(error=liveness.stuck)
-        self._context.guardian.signal(member.token, signal.SIGKILL)
+        self._kill(member, liveness.stuck)
 
     def stop(self, member: MemberProcess, reason: str) -> None:
         member.stopping = reason

@@ -170,8 +170,8 @@ class PythonDriver(Driver[WorkerProcess]):
             return  # the task has ended, and its stored files must not be replaced
         try:
             await self._outputs.collect(run, index, worker.box, worker.note)
-        except OSError as problem:
-            worker.note(f"tiflow: {problem}")
+        except Exception as problem:  # noqa: BLE001  see `_describe_problem`
+            worker.note(f"tiflow: {self._describe_problem(run, problem)}")
 
     def fail_running(self, error: str) -> None:
         for slot, (number, index, _) in self.positions().items():

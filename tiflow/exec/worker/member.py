@@ -10,6 +10,7 @@ import sys
 
 from msgspec.structs import replace
 
+from tiflow.daemon.tasks import Scope
 from tiflow.exec import MEMBER_FD_VARIABLE
 from tiflow.exec.data.results import ResultTooLarge
 from tiflow.exec.worker import member_log, member_protocol
@@ -64,10 +65,11 @@ class _Process:
         self._has_handler = asyncio.Event()
         self._early: list[member_protocol.Note] = []  #: notes that arrived before there was a handler
         self._has_ended = False
+        self._tasks = Scope("member")
 
     async def run(self, sock: socket.socket) -> None:
         self._agent = await Link.open(sock, self._answer, self._handle_note)
-        running = asyncio.create_task(self._agent.run())
+        running = self._tasks.spawn(self._agent.run())
         running.add_done_callback(self._on_disconnect)
         begin = await self._begun
         sys.path[:0] = map(os.path.abspath, begin.about.path)

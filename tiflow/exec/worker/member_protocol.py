@@ -17,6 +17,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import CLASSES, Internal, NotLeader, TiflowError, Unavailable
 from tiflow.exec.data.results import Keeper
 from tiflow.framework.port import About, Envelope, Report, Request, Response, WorkerRow
@@ -196,7 +197,7 @@ class Link:
         self._on_note = on_note
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._number = 0
-        self._answering: set[asyncio.Task[None]] = set()
+        self._answering = Scope("member link")
         self._asked_bytes = 0  #: total size of the questions that are being answered
         self._write_lock = asyncio.Lock()  #: questions and answers are sent one by one, as they are read
         self.closed = False
@@ -266,8 +267,7 @@ class Link:
         if self.closed:
             return
         self.closed = True
-        for task in self._answering:
-            task.cancel()
+        self._answering.cancel()
         for waiting in self._asked.values():
             if not waiting.done():
                 waiting.set_exception(Unavailable("the other side of the socket is gone"))
@@ -275,16 +275,15 @@ class Link:
         self._writer.transport.abort()  # unread data is discarded
 
     def _accept(self, id: int, what: Question, size: int) -> None:
-        busy = self._answering and self._asked_bytes + size > ASKED_BYTES_MAX
+        busy = len(self._answering) > 0 and self._asked_bytes + size > ASKED_BYTES_MAX
         if busy or len(self._answering) >= ASKED_MAX:
             self._send(Answered(id, error=("Unavailable", "too many requests at the same time; try again")))
             return
         self._asked_bytes += size
-        task = asyncio.create_task(self._answer(id, what))
-        self._answering.add(task)
+        # without its answer, the other side would wait forever
+        task = self._answering.spawn(self._answer(id, what), on_error=self.close)
 
         def done(_: object) -> None:
-            self._answering.discard(task)
             self._asked_bytes -= size
 
         task.add_done_callback(done)

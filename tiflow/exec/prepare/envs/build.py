@@ -9,9 +9,11 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Never
 
 from msgspec import MsgspecError, msgpack
 
+from tiflow.daemon.tasks import first
 from tiflow.errors import NoSpace
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Box
@@ -142,17 +144,16 @@ class Build:
                 output.extend(os.read(read_end, 1 << 20))
                 del output[OUTPUT_BYTES:-OUTPUT_BYTES]
 
-        async def keep_reading() -> None:
+        async def keep_reading() -> Never:
             while True:
                 await asyncio.sleep(READ_EVERY_S)
                 read()
 
-        reading = asyncio.create_task(keep_reading())
         try:
-            exit_code = await self._guardian.run_program(self._box, argv, self._variables, secrets or {}, write_end)
+            running = self._guardian.run_program(self._box, argv, self._variables, secrets or {}, write_end)
+            exit_code = await first(running, keep_reading())
             read()
         finally:
-            reading.cancel()
             os.close(read_end)
             os.close(write_end)
         await self._guardian.wait_for_lease()  # if its end has killed the program, the tasks are lost, not failed

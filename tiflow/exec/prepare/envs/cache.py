@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Never, TypeVar
 
 import structlog
 from msgspec import msgpack
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from tiflow.base.files import sync_directory
 from tiflow.base.values import show_bytes
+from tiflow.daemon.tasks import first
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.boxes.pool import REMOVER, Box
@@ -32,7 +33,7 @@ from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
 from tiflow.exec.prepare.envs.index import Index
-from tiflow.exec.prepare.step import doing
+from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks, doing
 from tiflow.exec.worker import env_entry
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
@@ -82,7 +83,8 @@ class Environments:
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """Return the assignment with its environment. Raises CannotRun, NoSpace, OSError."""
-        if (packages := assignment.spec.packages) is None:
+        packages = assignment.spec.packages
+        if packages is None:
             return assignment
         if packages.prebuilt:
             directory = await self._prebuilt(packages.prebuilt, assignment)
@@ -98,13 +100,15 @@ class Environments:
 
     async def _prebuilt(self, name: str, assignment: Assignment) -> str:
         named = self._config.packages.prebuilt
-        if not (directory := name if name.startswith("/") else named.get(name)):
+        directory = name if name.startswith("/") else named.get(name)
+        if not directory:
             raise CannotRun(
                 f"env = {name}: this executor has no prebuilt environment of this name (packages.prebuilt has: "
                 f'{", ".join(named) or "none"}); for a package, write a list: ["{name}"]'
             )
         for_python = not isinstance(assignment.spec.work, Command)
-        if (checked := (f"{for_python}{directory}", assignment.job_uid, 0)) not in self._outcomes:
+        checked = (f"{for_python}{directory}", assignment.job_uid, 0)
+        if checked not in self._outcomes:
             await self._guardian.wait_for_lease()
             box, may_run = self._boxes.take("check"), True
             try:
@@ -123,10 +127,12 @@ class Environments:
     async def _cached(self, packages: Packages, assignment: Assignment) -> str:
         key = _key(assignment)
         while (directory := self._use(key)) is None:
-            if (failed := self._outcomes.get(attempt := (key, assignment.job_uid, assignment.attempt))) is not None:
+            attempt = (key, assignment.job_uid, assignment.attempt)
+            failed = self._outcomes.get(attempt)
+            if failed is not None:
                 raise type(failed)(str(failed))
             if key not in self._builds:
-                self._builds[key] = asyncio.create_task(self._build(key, packages, assignment))
+                self._builds[key] = self._tasks.spawn(self._build(key, packages, assignment), expected=STEP_ERRORS)
             try:
                 with doing(BUILDING):
                     await self._wait_for(key, self._builds[key])
@@ -136,7 +142,8 @@ class Environments:
         return directory
 
     def _use(self, key: str) -> str | None:
-        if (built := self._built.pop(key, None)) is None:
+        built = self._built.pop(key, None)
+        if built is None:
             return None
         try:
             os.utime(built.path)
@@ -170,13 +177,17 @@ class Environments:
             self._turn_ended.set()
 
     async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
+        with bugs_fail_tasks(assignment.job_id):
+            await self._build_in_box(key, packages, assignment)
+
+    async def _build_in_box(self, key: str, packages: Packages, assignment: Assignment) -> None:
         name, files = f"env = {describe(packages)}", files_of(assignment.spec)
         async with self._turn(assignment.project):
             started_s, box = time.monotonic(), self._boxes.take("build")
             build = Build(self._guardian, box, self._index, self._variables)
-            running = asyncio.create_task(build.run(packages, f"{assignment.blob_dir}/{files and files.sha256}"))
+            blob = f"{assignment.blob_dir}/{files and files.sha256}"
             try:
-                await self._watch(running, box, name)
+                await first(build.run(packages, blob), self._enforce_limits(box, name))
                 built = await _in_thread(self._publish, key, build.directory, name)
                 if self._built.setdefault(key, built) is not built:  # a canceled build has finished meanwhile
                     REMOVER.submit(self._remove, built.path)
@@ -184,18 +195,17 @@ class Environments:
                 log.info("environment_failed", job=assignment.job_id, error=str(error))
                 raise
             finally:
-                running.cancel()
-                await asyncio.gather(running, return_exceptions=True)
                 self._boxes.release(box, may_run=True)
         took_s = round(time.monotonic() - started_s, 1)
         log.info("environment_built", job=assignment.job_id, size_bytes=built.size_bytes, took_s=took_s)
         self._evict(self._config.packages.cache_size.bytes)
 
-    async def _watch(self, running: asyncio.Task[None], box: Box, name: str) -> None:
-        """Wait for a build, within the limits of time and space. Raises CannotRun, NoSpace, OSError."""
+    async def _enforce_limits(self, box: Box, name: str) -> Never:
+        """Raise CannotRun or NoSpace when a build exceeds the limits of time or space."""
         config = self._config
         started_s = measured_s = time.monotonic()
-        while not (await asyncio.wait([running], timeout=DISK_CHECK_S))[0]:
+        while True:
+            await asyncio.sleep(DISK_CHECK_S)
             if time.monotonic() - started_s > config.packages.build_timeout.seconds:
                 raise CannotRun(f"{name}: not built within {config.packages.build_timeout} (packages.build-timeout)")
             # before the reserve is reached, at which tasks are killed
@@ -206,7 +216,6 @@ class Environments:
                 if await asyncio.to_thread(disk.used_bytes, box.path, box.uid) > config.limits.disk.bytes:
                     raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
                 measured_s = time.monotonic()
-        running.result()
 
     def _publish(self, key: str, source: str, name: str) -> _Built:
         draft = self._new_path()
@@ -219,7 +228,8 @@ class Environments:
                     f"{name}: must have at most {self._config.packages.cache_size} (packages.cache-size), got "
                     f"{show_bytes(size_bytes)}"
                 )
-            os.rename(draft, path := self._new_path(f"{key}.{size_bytes}."))
+            path = self._new_path(f"{key}.{size_bytes}.")
+            os.rename(draft, path)
             sync_directory(self._directory)
         except OSError as error:
             raise failure(f"{name} cannot be kept", error) from None
@@ -229,7 +239,8 @@ class Environments:
 
     def _evict(self, bytes_max: int) -> None:
         """Remove the least recently used environments that are not in use, until the rest has at most `bytes_max`."""
-        if (excess := sum(one.size_bytes for one in self._built.values()) - bytes_max) <= 0:
+        excess = sum(one.size_bytes for one in self._built.values()) - bytes_max
+        if excess <= 0:
             return
         used: Collection[str] = {_key(one) for one in self._in_use() if one.spec.packages is not None}
         for key in [key for key in self._built if key not in used]:
@@ -239,7 +250,8 @@ class Environments:
                 REMOVER.submit(self._remove, built.path)
 
     def _remove(self, path: str) -> None:
-        os.rename(path, draft := self._new_path())
+        draft = self._new_path()
+        os.rename(path, draft)
         sync_directory(self._directory)  # a half of it must not look complete after a power cut
         remove_tree(draft)
 
@@ -257,7 +269,7 @@ def _key(assignment: Assignment) -> str:
 
 async def _in_thread(function: Callable[..., T], *arguments: object) -> T:
     """Like `asyncio.to_thread`, but not canceled: the result would be on the disk and not in the list."""
-    call = asyncio.ensure_future(asyncio.to_thread(function, *arguments))
+    call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     while not call.done():
         with suppress(asyncio.CancelledError):
             await asyncio.wait([call])

@@ -1,0 +1,103 @@
+"""An unexpected exception fails a task if that task may have caused it. Otherwise it stops the executor."""
+
+import asyncio
+import signal
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from structlog.testing import capture_logs
+
+from tests.unit.exec.conftest import context_in
+from tests.unit.exec.fake_leader import eventually
+from tiflow.daemon.tasks import Scope
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.guardian.protocol import Exited
+from tiflow.exec.linux.procs import now
+from tiflow.exec.prepare.envs.build import Build
+from tiflow.exec.run.members import Members
+from tiflow.exec.run.runner import Runner
+from tiflow.spec.model import Command, Framework, GroupSpec, Packages
+
+BUG = KeyError("a bug")
+
+
+def start(tmp_path: Path, tasks: Scope, spec: GroupSpec, *, is_ready: bool = True) -> tuple[Runner, ExecutorContext]:
+    """Assign one task to a runner whose guardian starts no processes."""
+    agent = Agent(1)
+    guardian = Mock(kill_all=AsyncMock(), run_helper=AsyncMock(side_effect=BUG))
+    context = context_in(tmp_path, agent=agent, guardian=guardian, journal=Mock(), tasks=tasks)
+    runner = Runner(context)
+    runner.perform(agent.grant(now() + 600, now()))
+    runner.assign([Assignment(1, "j", 1, spec, 0, 1, 1, is_ready=is_ready)])
+    return runner, context
+
+
+async def failure(context: ExecutorContext) -> str:
+    await eventually(lambda: not context.agent.has(1))
+    (report,) = (one for one in context.agent.outbox.take().reports if one.kind != "started")
+    assert report.kind == "failed"
+    return report.error
+
+
+def tracebacks(logs: list[Any]) -> list[str]:
+    return [line["event"] for line in logs if line.get("exc_info")]
+
+
+async def test_a_bug_in_storing_the_files_of_a_command_fails_its_task(tmp_path: Path):
+    with capture_logs() as logs:
+        async with Scope("executor") as tasks:
+            runner, context = start(tmp_path, tasks, GroupSpec("g", Command(("true",)), outputs=("*",)))
+
+            runner.handle_event(Exited(runner.processes()[0].token, 0))
+
+            assert "KeyError: 'a bug'" in await failure(context)
+            await runner.close()
+    assert tracebacks(logs) == ["task_outputs_failed"]
+
+
+async def test_a_bug_in_serving_a_member_fails_that_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Members, "_serve", AsyncMock(side_effect=BUG))
+    with capture_logs() as logs:
+        async with Scope("executor") as tasks:
+            runner, context = start(tmp_path, tasks, GroupSpec("g", Framework("fake")))
+            token = runner.processes()[0].token
+
+            await eventually(lambda: context.guardian.signal.called)
+            context.guardian.signal.assert_called_once_with(token, signal.SIGKILL)
+            runner.handle_event(Exited(token, signal.SIGKILL))
+
+            assert "has failed to serve this member" in await failure(context)
+            await runner.close()
+    assert tracebacks(logs) == ["background_task_failed"]
+
+
+async def test_a_bug_in_building_an_environment_fails_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Build, "run", AsyncMock(side_effect=BUG))
+    spec = GroupSpec("g", Command(("true",)), packages=Packages(("numpy",)))
+    with capture_logs() as logs:
+        async with Scope("executor") as tasks:
+            runner, context = start(tmp_path, tasks, spec, is_ready=False)
+
+            assert "a bug" in await failure(context)
+            await runner.close()
+    assert tracebacks(logs) == ["preparation_failed"]
+
+
+async def test_a_bug_in_killing_all_tasks_stops_the_executor(tmp_path: Path):
+    async def lose_the_lease() -> None:
+        async with Scope("executor") as tasks:
+            runner, context = start(tmp_path, tasks, GroupSpec("g", Command(("true",))))
+            context.guardian.kill_all.side_effect = [BUG, None]
+            runner.perform(context.agent.expire())
+            try:
+                await runner.all_killed()
+            finally:
+                await runner.close()
+
+    with pytest.raises(KeyError, match="a bug"):
+        async with asyncio.timeout(30):
+            await lose_the_lease()
