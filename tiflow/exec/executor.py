@@ -38,11 +38,10 @@ from tiflow.exec.run.runner import Runner
 from tiflow.exec.worker.main import Settings
 from tiflow.framework import types
 from tiflow.framework.port import BODY_BYTES_MAX
-from tiflow.rpc.masters import Masters
+from tiflow.rpc.options import SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
-from tiflow.rpc.to_masters import SERVER_OPTIONS
-from tiflow.rpc.to_peers import Channels
+from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security import expiry
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import EXECUTOR

@@ -19,7 +19,7 @@ from tiflow.master.leader.registration import LeaseNotEnded
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import Relay
 from tiflow.raft.network.streams import STREAM_ERRORS
-from tiflow.rpc import status, to_masters
+from tiflow.rpc import options, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE, path
@@ -29,7 +29,7 @@ from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
-    *to_masters.SERVER_OPTIONS,
+    *options.SERVER_OPTIONS,
     ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S * 1_000)),
     ("grpc.max_connection_age_ms", int(GRPC_AGE_S * 1_000)),
     ("grpc.max_receive_message_length", 14 << 20),  # a batch of Raft: 4 MiB, and one more entry of 8 MiB
