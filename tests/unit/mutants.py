@@ -117,7 +117,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/schedules.py", "and known.token == command.token:", "and True:"),
     ("apply/schedules.py", "if schedule.paused is not command.paused:", "if True:"),
     ("state/commit.py", "and not schedule.paused else None", "else None"),
-    ("state/commit.py", "            del self.fires[bisect_left(self.fires, time)]", "            pass"),
+    ("state/commit.py", "del self.fires[bisect_left(self.fires, time)]", "pass"),
     # retries of jobs
     ("apply/retry.py", "if job.retry_token == command.token:", "if False:"),
     ("apply/retry.py", "group.attempts + 1, now_ms", "2, now_ms"),
@@ -276,7 +276,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state/commit.py", "self.jobs.pop(job.id, None)  # moves it to the end", "self.jobs.get(job.id)"),
     ("state/commit.py", " and not self.jobs[self.job_ids[group.uid]].paused", ""),
     ("state/commit.py", "                self.closing.pop(row.uid, None)\n", "                pass\n"),
-    ("state/commit.py", "for uid, _ in draft.closed if uid in self.of_job)", "for uid, _ in draft.closed)"),
+    ("state/commit.py", "            if uid in self.of_job:", "            if True:"),
     ("state/commit.py", "            self._set_alarm(retry.due_at_ms)\n", ""),
     (
         "state/commit.py",
@@ -290,8 +290,8 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan/duties.py", "beyond.append(heap[i])", "pass"),
     ("state/commit.py", "            self.due.pop(key, None)\n", ""),
     ("state/commit.py", "while not _valid(rows, heap[0]):", "while False:"),
-    ("state/commit.py", "        self.next_placement = draft.next_placement\n", ""),
-    ("state/commit.py", "        self.dead.pop(executor.uid, None)\n", ""),
+    ("state/commit.py", "        Values.__init__(self, *values_of(draft))\n", ""),
+    ("state/commit.py", "self.dead.pop(old.uid, None)", "pass"),
     ("state/commit.py", "if old is not None and self.names.get(old.name) == old.uid:", "if False:"),
     ("state/commit.py", "if executor.alive:\n                self.names", "if True:\n                self.names"),
     ("state/commit.py", "insort(queue, group.uid)", "queue.append(group.uid)"),
@@ -310,7 +310,9 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/machine.py", "        settle(draft)\n", ""),
     ("apply/machine.py", "    except (MemoryError, RecursionError):\n        raise", "    except ():\n        raise"),
     ("state/snapshot.py", "_values(state.jobs)", "state.jobs.values()"),
-    ("state/snapshot.py", '        _Table("deleted", _values(state.deleted)),\n', ""),
+    ("state/snapshot.py", "table.size) for name, table in PLAIN_TABLES.items()", "table.size) for name, table in ()"),
+    ("state/schema.py", "row is None or self.newest_last", "row is None"),
+    ("state/schema.py", "if has_revision else row", "if False else row"),
     ("state/snapshot.py", "    state.rebuild_indexes()\n", ""),
     ("state/snapshot.py", '= ("left", "started", "revoked", "blocked")', '= ("left", "started")'),
     # the plan
@@ -447,7 +449,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("../spec/record.py", "    if kind.since > format:\n", "    if False:\n"),
     # callers of commands
     ("apply/job_events.py", "_caller(command)[: limits.event_by_chars_max]", "_caller(command)"),
-    ("apply/job_events.py", "if isinstance(command, FireSchedule | TriggerSchedule):", "if False:"),
+    ("apply/job_events.py", "type(command) is FireSchedule or ", ""),
     ("plan/duties.py", "if late or row.uid in state.framework", "if late"),
     ("plan/duties.py", "if late or row.uid in state.framework", ""),
     ("../spec/validate.py", "    _check_framework(spec)\n", ""),

@@ -94,28 +94,20 @@ from tiflow.sched.state.model import (
     MASTERS,
     AccessToken,
     ArchivedJob,
-    Deleted,
-    Drain,
     Ended,
-    Executor,
-    Failures,
     FollowUp,
     Group,
     Job,
-    JobEvents,
     JoinedExecutor,
     Placement,
-    Project,
     ResultRow,
     Retry,
     Saved,
-    Schedule,
     Secret,
-    Story,
-    Submission,
     TaskStep,
     job_state,
 )
+from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.sched.state.snapshot import Head
 from tiflow.spec.model import (
     After,
@@ -140,24 +132,7 @@ from tiflow.spec.record import Record
 from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head
-STORED = (
-    Deleted,
-    Drain,
-    Ended,
-    Executor,
-    Failures,
-    Group,
-    Head,
-    Job,
-    JobEvents,
-    Placement,
-    Project,
-    ResultRow,
-    Retry,
-    Schedule,
-    Story,
-    Submission,
-)
+STORED = (Head, Job, Group, Placement, Ended, Retry, ResultRow, *(table.record for table in PLAIN_TABLES.values()))
 HERE = Path(__file__).parent
 
 

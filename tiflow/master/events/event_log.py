@@ -2,9 +2,11 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator
+from functools import partial
 from itertools import takewhile
-from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.views.jobs import first_error
@@ -29,17 +31,6 @@ BATCH_MAX = 500
 MESSAGE_CHARS_MAX = 300
 _CLUSTER_COMMANDS = frozenset({RegisterExecutor, ExpireExecutor, DrainExecutor, UndrainExecutor, FireSchedule})
 POLL_S = 0.1  #: polling adds nothing to the time of `apply`
-
-
-class _Change(NamedTuple):
-    """The fields of a `ClusterEvent` between its time and its revision."""
-
-    kind: str
-    name: str
-    change: str
-    message: str = ""
-    project: str = ""
-    by: str = ""
 
 
 class EventLog:
@@ -84,53 +75,63 @@ class EventLog:
 
     def _note(self, draft: Draft, command: AnyCommand) -> None:
         """This is a part of `apply`, so the frequent case does as little as possible."""
-        if not draft.new_events and type(command) not in _CLUSTER_COMMANDS:
+        if type(command) in _CLUSTER_COMMANDS and (event := _cluster_event(draft, command)):
+            self._append(event)
+        if draft.new_events:
+            for job in draft.jobs.values():
+                self._note_job(draft, job)
+
+    def _note_job(self, draft: Draft, job: Job) -> None:
+        history = draft.events.get(job.uid)
+        if history is None:
             return
-        state = draft.state
-        for change in (*_cluster_changes(draft, command), *_job_changes(draft)):
-            shortened = change._replace(message=change.message[:MESSAGE_CHARS_MAX])
-            self._events.append(ClusterEvent(state.wall_ms, *shortened, state.revision))
-        while len(self._events) > KEPT_MAX:
+        # a command adds at most one event of each kind, so its events are among the last ones
+        for event in history.events[-len(draft.new_events[job.uid]) :]:
+            if event.revision != draft.state.revision:
+                continue
+            if event.kind in ("failing", "failures") and job.ended_at_ms:
+                continue  # the event of its end has the error
+            change, message = _describe(draft, job, event)
+            self._append(
+                ClusterEvent(event.at_ms, "job", job.id, change, message, job.spec.project, event.by, event.revision)
+            )
+
+    def _append(self, event: ClusterEvent) -> None:
+        if len(event.message) > MESSAGE_CHARS_MAX:
+            event = replace(event, message=event.message[:MESSAGE_CHARS_MAX])
+        self._events.append(event)
+        if len(self._events) > KEPT_MAX:
             self._known_after = self._events.popleft().revision or 0
 
 
-def _cluster_changes(draft: Draft, command: AnyCommand) -> Iterator[_Change]:
-    """Yield what a command has done to an executor or a schedule. A repeated command has changed nothing."""
+def _cluster_event(draft: Draft, command: AnyCommand) -> ClusterEvent | None:
+    """Return what a command has done to an executor or a schedule; None if it was a repeat."""
+    state = draft.state
+    event = partial(ClusterEvent, state.wall_ms, revision=state.revision)
     match command:
         case RegisterExecutor() if draft.executors:
-            yield _Change("executor", command.name, "joined", f"{command.address}, {command.slots} slots")
+            return event("executor", command.name, "joined", f"{command.address}, {command.slots} slots")
         case ExpireExecutor() if draft.executors:
-            name = draft.state.executors[command.uid].name
-            yield _Change("executor", name, "stopped" if command.goodbye else "lost", command.reason)
-        case DrainExecutor() if command.name not in draft.state.drains:
-            yield _Change("executor", command.name, "drained")
-        case UndrainExecutor() if command.name in draft.state.drains:
-            yield _Change("executor", command.name, "undrained")
+            change = "stopped" if command.goodbye else "lost"
+            return event("executor", state.executors[command.uid].name, change, command.reason)
+        case DrainExecutor() if command.name not in state.drains:
+            return event("executor", command.name, "drained")
+        case UndrainExecutor() if command.name in state.drains:
+            return event("executor", command.name, "undrained")
         case FireSchedule():
             schedule = draft.schedules.get(command.name)
             if schedule is not None and schedule.is_blocked:
-                yield _Change("schedule", schedule.name, "blocked", schedule.note, schedule.spec.project)
+                return event("schedule", schedule.name, "blocked", schedule.note, schedule.spec.project)
+    return None
 
 
-def _job_changes(draft: Draft) -> Iterator[_Change]:
-    for job in draft.jobs.values():
-        for event in _new_events(draft, job):
-            if event.kind in ("failing", "failures") and job.ended_at_ms:
-                continue  # the event of its end has the error
-            change: str = event.kind
-            message = event.message
-            if event.kind == "ended":
-                change, message = event.state.lower(), event.outcomes
-            if event.state == "Failed" and (error := _error(draft, job)):
-                message = f"{error} ({message})"
-            yield _Change("job", job.id, change, message, job.spec.project, event.by)
-
-
-def _new_events(draft: Draft, job: Job) -> list[JobEvent]:
-    history = draft.events.get(job.uid)
-    if history is None:
-        return []
-    return [event for event in history.events if event.revision == draft.state.revision]
+def _describe(draft: Draft, job: Job, event: JobEvent) -> tuple[str, str]:
+    """Return `change` and `message` of the cluster event for an event of a job."""
+    if event.kind != "ended":
+        return event.kind, event.message
+    if event.state == "Failed" and (error := _error(draft, job)):
+        return "failed", f"{error} ({event.outcomes})"
+    return event.state.lower(), event.outcomes
 
 
 def _error(draft: Draft, job: Job) -> str:

@@ -70,7 +70,7 @@ def add_archive_changes(draft: Draft) -> None:
     for archived in draft.deleted_archived:
         draft.archived.append(ArchiveChange(archived.uid, deleted=True))
     for uid, events in draft.events.items():
-        if len(events.events) > state.limits.events_max * 3 // 4:
+        if events is not None and len(events.events) > state.limits.events_max * 3 // 4:
             draft.events[uid] = _archive_old_events(draft, events)
     for job in draft.deleted_jobs:
         known = draft.events.get(job.uid) or state.events.get(job.uid)

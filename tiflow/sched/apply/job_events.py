@@ -1,6 +1,6 @@
 """Appends the events that handlers have reported (`Draft.add_event`) to the histories of their jobs."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -25,9 +25,11 @@ def append_events(draft: Draft, command: AnyCommand) -> None:
         if job.uid not in draft.new_events:
             continue
         events = []
-        for event in _with_totals(draft, job):
-            detail = event.detail[: limits.event_chars_max]
-            events.append(replace(event, detail=detail, revision=state.revision, at_ms=state.wall_ms, by=by))
+        for reported in draft.new_events[job.uid].values():
+            event = _with_totals(draft, job, reported)
+            if event is not None:
+                detail = event.detail[: limits.event_chars_max]
+                events.append(replace(event, detail=detail, revision=state.revision, at_ms=state.wall_ms, by=by))
         if events:
             history = state.events.get(job.uid) or JobEvents(job.uid, ())
             draft.events[job.uid] = _extended(history, events, limits.events_max)
@@ -35,27 +37,24 @@ def append_events(draft: Draft, command: AnyCommand) -> None:
 
 def _caller(command: AnyCommand) -> str:
     by: str = getattr(command, "by", "")
-    if isinstance(command, FireSchedule | TriggerSchedule):
+    if type(command) is FireSchedule or type(command) is TriggerSchedule:  # much faster than isinstance
         return f"schedule {command.name}, by {by}" if by else f"schedule {command.name}"
     return by
 
 
-def _with_totals(draft: Draft, job: Job) -> Iterator[JobEvent]:
-    """Yield the new events of a job, with the numbers that are only known at the end of the command.
+def _with_totals(draft: Draft, job: Job, event: JobEvent) -> JobEvent | None:
+    """Return the event with the numbers that are only known at the end of the command; None: it is left out.
 
     Failures are kept only when their total reaches a power of two, so a million failures are twenty events.
     """
-    for event in draft.new_events[job.uid].values():
-        if event.kind == "retried":
-            yield replace(event, tasks=progress(draft.groups_of(job)).waiting)
-        elif event.kind == "failures":
-            old = draft.state.jobs[job.id]
-            before = _failed_tasks(old, draft.state.groups_of(old))
-            failed = _failed_tasks(job, draft.groups_of(job))
-            if failed.bit_length() > before.bit_length():
-                yield replace(event, failed=failed)
-        else:
-            yield event
+    if event.kind == "retried":
+        return replace(event, tasks=progress(draft.groups_of(job)).waiting)
+    if event.kind == "failures":
+        old = draft.state.jobs[job.id]
+        before = _failed_tasks(old, draft.state.groups_of(old))
+        failed = _failed_tasks(job, draft.groups_of(job))
+        return replace(event, failed=failed) if failed.bit_length() > before.bit_length() else None
+    return event
 
 
 def _failed_tasks(job: Job, groups: Iterable[Group]) -> int:
@@ -65,5 +64,7 @@ def _failed_tasks(job: Job, groups: Iterable[Group]) -> int:
 def _extended(history: JobEvents, events: list[JobEvent], events_max: int) -> JobEvents:
     """Return the history with these events at its end. The oldest events beyond the limit are dropped."""
     whole = (*history.events, *events)
-    dropped = max(0, len(whole) - events_max)
+    dropped = len(whole) - events_max
+    if dropped <= 0:
+        return replace(history, events=whole)
     return replace(history, events=whole[dropped:], omitted=history.omitted + dropped)

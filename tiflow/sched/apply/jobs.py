@@ -54,7 +54,8 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
     job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
-    draft.submission = Submission(*parse_token(token), job.id, job.uid, state.now_ms)
+    client, number = parse_token(token)
+    draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
 
 

@@ -62,7 +62,7 @@ def _end_event(job: Job, groups: list[Group]) -> JobEvent:
     sums = progress(groups)
     return JobEvent(
         "ended",
-        state=job_state(job, groups).value,
+        state=str(job_state(job, groups)),
         succeeded=sums.succeeded + job.dropped - job.dropped_failed - job.dropped_canceled,
         failed=sums.failed + job.dropped_failed,
         canceled=sums.canceled + job.dropped_canceled,

@@ -8,6 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import islice, takewhile
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
@@ -30,10 +31,12 @@ from tiflow.sched.state.model import (
     TaskStep,
     job_state,
 )
+from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.summary import Summary
 from tiflow.sched.state.tables import GroupKey, Tables, Usage
 from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.record import Record
 
 if TYPE_CHECKING:
     from tiflow.sched.state.draft import Draft, Step
@@ -42,6 +45,8 @@ TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from job
 ALARM_STEP_MS = 16  #: retry times are rounded up to multiples of this, so that the leader wakes up less often
 _STALE_DUES_MAX = 64  #: stale entries of a heap, beyond the number of valid ones, after which it is rebuilt
 
+_uid_of = itemgetter(0)  #: returns the job uid in the key of a group or a retry
+
 
 class State(Tables):
     """The replicated state."""
@@ -49,12 +54,8 @@ class State(Tables):
     def commit(self, draft: "Draft") -> None:
         """Write the changes of a command, with its revision as `mod_revision`."""
         revision = self.revision = max(self.revision, draft.revision)
-        self.format, self.limits, self.marks = draft.format, draft.limits, draft.marks
-        self.hold, self.unarchiving, self.access = draft.hold, draft.unarchiving, draft.access
-        self.histories = draft.histories
-        self.next_placement = draft.next_placement
-        if draft.submission is not None:
-            self._write_submission(draft.submission)
+        Values.__init__(self, *values_of(draft))
+        self.unarchiving = draft.unarchiving
         for job in draft.jobs.values():
             if draft.unarchived:
                 self._write_unarchived(draft, job)
@@ -69,9 +70,11 @@ class State(Tables):
             self._write_placement(id, placement)
         for key, group in draft.groups.items():
             self._write_group(key, replace(group, mod_revision=revision))
-        for uid in dict.fromkeys([key[0] for key in draft.groups] + [key[0] for key in draft.retries]):
+        for uid in dict.fromkeys(map(_uid_of, (*draft.groups, *draft.retries))):
             self._note_queue_change(uid)
-        self.closing.update((uid, None) for uid, _ in draft.closed if uid in self.of_job)
+        for uid, _ in draft.closed:
+            if uid in self.of_job:
+                self.closing[uid] = None
         self.ended.update(draft.ended)
         if draft.job_steps or draft.signals:
             self._write_job_steps(draft)
@@ -85,25 +88,9 @@ class State(Tables):
             self._index_state(job)
             if job.spec.durable:
                 self._index_orphans(job)
-        for executor in draft.executors.values():
-            self._write_executor(replace(executor, mod_revision=revision))
-        for failures in draft.failures.values():
-            self._write_failures(failures)
-        for name, drain in draft.drains.items():
-            if drain is None:
-                self.drains.pop(name, None)
-            else:
-                self.drains[name] = replace(drain, mod_revision=revision)
-        for name, project in draft.projects.items():
-            if project is None:
-                self.projects.pop(name, None)
-            else:
-                self.projects[name] = project
-        for name, schedule in draft.schedules.items():
-            self._write_schedule(name, replace(schedule, mod_revision=revision) if schedule else None)
-        for uid, events in draft.events.items():
-            self.events.pop(uid, None)  # moves it to the end
-            self.events[uid] = events
+        for table in draft.changed_tables():
+            for row_key, row in getattr(draft, table).items():
+                self._write_row(table, row_key, row)
         if draft.steps:
             self._write_steps(draft.steps)
         for job in draft.deleted_jobs:
@@ -112,7 +99,6 @@ class State(Tables):
         for archived in draft.deleted_archived:
             self.archived_jobs.remove(archived.id, archived.uid, archived.state)
             self._note_deletion(archived.id, archived.uid)
-        self.storage, self.files_from = draft.storage, draft.files_from
         self.archived += len(draft.archived)
         for change in draft.checkpoints:
             self.checkpoints.write(change)
@@ -120,9 +106,13 @@ class State(Tables):
             self._write_persisted(draft)
         self._drop_passed_times()
 
-    def _write_submission(self, submission: Submission) -> None:
-        self.submissions.pop(submission.client, None)  # moves it to the end
-        self.submissions[submission.client] = submission
+    def _write_row(self, table: str, key: object, row: Record | None) -> None:
+        """Write or delete (None) a row of a plain table."""
+        old = PLAIN_TABLES[table].write(getattr(self, table), key, row, self.revision)
+        if table in AFTER_WRITE:
+            AFTER_WRITE[table](self, old, row)
+
+    def _limit_submissions(self, _old: Submission | None, _new: Submission | None) -> None:
         if len(self.submissions) > self.limits.clients_max:
             self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
 
@@ -154,8 +144,8 @@ class State(Tables):
             self.framework[job.uid] = None
             for uid in [uid for uid in self.framework if uid > job.uid] if job.uid < self.revision else ():
                 self.framework[uid] = self.framework.pop(uid)  # moves it to the end
-        for at_ms in _deadlines(job):
-            if old is None or at_ms not in _deadlines(old):
+        for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms):
+            if at_ms and (old is None or at_ms not in _deadlines(old)):
                 heappush(self.deadlines, (at_ms, job.uid))
 
     def _index_state(self, job: Job) -> None:
@@ -189,12 +179,13 @@ class State(Tables):
                 self.spec_bytes_of[owner.spec.project] = total
 
     def _summarize(self, job: Job, state: JobState | None) -> None:
-        if self.summary.states.get(job.uid) != state:
-            self.summary.set_job(job.uid, state)
-            own = self.summary_of.pop(job.spec.project, None) or Summary()
-            own.set_job(job.uid, state)
-            if own.states:
-                self.summary_of[job.spec.project] = own
+        if self.summary.states.get(job.uid) == state:
+            return
+        self.summary.set_job(job.uid, state)
+        own = self.summary_of.pop(job.spec.project, None) or Summary()
+        own.set_job(job.uid, state)
+        if own.states:
+            self.summary_of[job.spec.project] = own
 
     def _write_group(self, key: GroupKey, group: Group) -> None:
         old = self.groups.get(key)
@@ -209,12 +200,13 @@ class State(Tables):
         if _constrained(self.spec_of(group)):
             self.constrained[key] = None
 
-    def _write_executor(self, executor: Executor) -> None:
-        old = self.executors.pop(executor.uid, None)
-        self.executors[executor.uid] = executor
+    def _index_executor(self, old: Executor | None, executor: Executor | None) -> None:
+        if old is not None:
+            self.dead.pop(old.uid, None)
         if old is not None and self.names.get(old.name) == old.uid:
             del self.names[old.name]
-        self.dead.pop(executor.uid, None)
+        if executor is None:
+            return
         if executor.alive:
             self.names[executor.name] = executor.uid
             return
@@ -223,33 +215,23 @@ class State(Tables):
             oldest = next(iter(self.dead))
             del self.dead[oldest], self.executors[oldest]
 
-    def _write_failures(self, failures: Failures) -> None:
-        self.failures.pop(failures.name, None)  # moves it to the end
-        self.failures[failures.name] = failures
-        for old in list(islice(self.failures.values(), 2)):  # deletes up to two old ones for each new one
-            if len(self.failures) > self.limits.failures_max or self.are_forgotten(old):
-                del self.failures[old.name]
+    def _limit_failures(self, _old: Failures | None, _new: Failures | None) -> None:
+        for oldest in list(islice(self.failures.values(), 2)):  # deletes up to two old rows for each new row
+            if len(self.failures) > self.limits.failures_max or self.are_forgotten(oldest):
+                del self.failures[oldest.name]
 
-    def are_forgotten(self, failures: Failures) -> bool:
-        """Whether the failures are too old to count."""
-        return self.now_ms >= max(failures.at_ms, failures.excluded_until_ms) + self.limits.failures_kept_ms
-
-    def _write_schedule(self, name: str, schedule: Schedule | None) -> None:
-        old = self.schedules.get(name)
-        for one, sign in ((old, -1), (schedule, 1)):
-            if one is not None:
-                self._count_spec(one, sign * one.spec_bytes)
-        if old is not None and (time := _fire_time(old)) is not None:
-            del self.fires[bisect_left(self.fires, time)]
-        for uid in old.runs if old else ():
-            self.schedule_of.pop(uid, None)
-        if schedule is None:
-            del self.schedules[name]
-            return
-        self.schedule_of.update(dict.fromkeys(schedule.runs, name))
-        self.schedules[name] = schedule
-        if (time := _fire_time(schedule)) is not None:
-            insort(self.fires, time)
+    def _index_schedule(self, old: Schedule | None, schedule: Schedule | None) -> None:
+        if old is not None:
+            self._count_spec(old, -old.spec_bytes)
+            for uid in old.runs:
+                self.schedule_of.pop(uid, None)
+            if time := _fire_time(old):
+                del self.fires[bisect_left(self.fires, time)]
+        if schedule is not None:
+            self._count_spec(schedule, schedule.spec_bytes)
+            self.schedule_of.update(dict.fromkeys(schedule.runs, schedule.name))
+            if time := _fire_time(schedule):
+                insort(self.fires, time)
 
     def _write_steps(self, steps: "list[Step]") -> None:
         by_job: dict[int, list[TaskStep]] = {}
@@ -266,15 +248,21 @@ class State(Tables):
             ended = self.jobs[self.job_ids[uid]].ended_at_ms > 0
             most = self.limits.story_chars_max
             self._write_story(add_steps(self.stories.get(uid) or Story(uid), added, most, ended=ended))
-        for _ in range(TRIM_MAX):
-            if self.story_chars <= self.limits.stories_chars_max:
-                break
+        trimmed = 0
+        while self.story_chars > self.limits.stories_chars_max and trimmed < TRIM_MAX:
             self._write_story(without_steps(next(iter(self.stories.values()))))
+            trimmed += 1
 
     def _write_story(self, story: Story) -> None:
-        old = self.stories.pop(story.uid, None)  # moves it to the end
+        old = self.stories.pop(story.uid, None)  # like `_write_row`, but faster: almost every command gets here
         self.stories[story.uid] = story
-        self.story_chars += story.chars - (old.chars if old else 0)
+        self._count_story(old, story)
+
+    def _count_story(self, old: Story | None, new: Story | None) -> None:
+        if old is not None:
+            self.story_chars -= old.chars
+        if new is not None:
+            self.story_chars += new.chars
 
     def _write_placement(self, id: int, placement: Placement | None) -> None:
         old = self.placements.get(id)
@@ -374,7 +362,9 @@ class State(Tables):
             self._change_usage(self.jobs[self.job_ids[group.uid]].spec.project, waiting=waiting, running=running)
 
     def _count_job(self, job: Job, change: int) -> None:
-        if change and job.spec.groups and job.spec.groups[0].cause:
+        if not change:
+            return
+        if job.spec.groups and job.spec.groups[0].cause:
             self.usage.setdefault(job.spec.project, Usage()).follow_ups += change
         self._change_usage(job.spec.project, jobs=change)
 
@@ -439,8 +429,7 @@ class State(Tables):
         self._summarize(job, None)
         self.finished.pop(job.uid, None)
         self.events.pop(job.uid, None)
-        if (story := self.stories.pop(job.uid, None)) is not None:
-            self.story_chars -= story.chars
+        self._write_row("stories", job.uid, None)
 
     def _note_deletion(self, job_id: str, uid: int) -> None:
         self.deleted[uid] = Deleted(job_id, uid, self.revision)
@@ -465,7 +454,6 @@ class State(Tables):
         self.job_ids = dict(sorted((job.uid, job.id) for job in self.jobs.values()))
         for key, group in self.groups.items():
             self._index_group(key, group)
-        self.schedule_of = {uid: name for name, one in self.schedules.items() for uid in one.runs}
         self.finished = {job.uid: None for job in self.jobs.values() if job.ended_at_ms}
         in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]
         self.framework = {job.uid: None for job in in_order if job.spec.framework and not job.ended_at_ms}
@@ -487,7 +475,6 @@ class State(Tables):
                 self._set_alarm(due_at_ms)
         self.deadlines = [(at_ms, job.uid) for job in self.jobs.values() for at_ms in _deadlines(job)]
         heapify(self.deadlines)
-        self.fires = sorted(time for one in self.schedules.values() if (time := _fire_time(one)) is not None)
         self.closing = {job.uid: None for job in self.jobs.values() if job.closed and job.uid in self.of_job}
         for job in in_order:
             self._index_state(job)
@@ -497,12 +484,22 @@ class State(Tables):
                 self._count_spec(job, self.steps.of(job.uid).size_bytes)
                 self._index_orphans(job)
         for schedule in self.schedules.values():
-            self._count_spec(schedule, schedule.spec_bytes)
+            self._index_schedule(None, schedule)
         self.story_chars = sum(story.chars for story in self.stories.values())
         for group in self.groups.values():
             self._update_usage(group, None)
             self._update_queue(group)
 
+
+#: What follows each write to a plain table: an update of its indexes, or the removal of rows beyond its limit. The
+#: function receives the old and the new row. `rebuild_indexes` must compute the same indexes.
+AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
+    "executors": State._index_executor,
+    "failures": State._limit_failures,
+    "schedules": State._index_schedule,
+    "submissions": State._limit_submissions,
+    "stories": State._count_story,
+}
 
 _Key = TypeVar("_Key", int, str, GroupKey)
 

@@ -11,6 +11,7 @@ from msgspec import msgpack
 
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.schema import PLAIN_TABLES
 
 _encode = msgpack.Encoder().encode
 
@@ -34,8 +35,11 @@ def next_digest(state: State, draft: Draft | None) -> int:
     for group in draft.groups.values():
         numbers += (group.uid, group.position, group.cursor, group.running, group.blocked, group.attempts)
         numbers += (group.succeeded, group.failed, group.revoked, group.held, group.was_skipped)
-    for executor in draft.executors.values():
-        numbers += (executor.incarnation, executor.alive)
+    for table in draft.changed_tables():
+        rows = getattr(draft, table)
+        numbers += (len(rows), len(getattr(state, table)))
+        for name in PLAIN_TABLES[table].digest:
+            numbers += [getattr(row, name) for row in rows.values() if row is not None]
     numbers += draft.orders.values()
     if draft.checkpoints or draft.archived:
         numbers += (state.checkpoints.count, state.checkpoints.inline_bytes, state.archived)

@@ -1,7 +1,8 @@
 """The changes of a command. Handlers write to a `Draft`, and `State.commit` writes the draft to the state."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeAlias, cast
+from itertools import compress
+from typing import Any, TypeAlias
 
 from msgspec import Struct
 
@@ -11,23 +12,18 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import (
     ArchivedJob,
-    Drain,
     Ended,
-    Executor,
-    Failures,
     Group,
     Job,
     JobEvents,
     Placement,
-    Project,
     ResultRow,
     Retry,
     Saved,
-    Schedule,
     Signal,
-    Submission,
 )
 from tiflow.sched.state.result_table import RowKey
+from tiflow.sched.state.schema import PLAIN_TABLES, Schema, plain_tables_of, values_of
 from tiflow.sched.state.tables import ChunkKey, GroupKey
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Step as JobStep
@@ -57,92 +53,34 @@ class ArchiveChange(Struct, frozen=True):
     deleted: bool = False
 
 
-class Draft:
-    """The changes of a command. Reads include the changes so far; the state does not change before
-    `State.commit`."""
-
-    __slots__ = (
-        "access",
-        "archived",
-        "checkpoints",
-        "closed",
-        "deleted_archived",
-        "deleted_jobs",
-        "drains",
-        "dropped",
-        "ended",
-        "events",
-        "executors",
-        "failures",
-        "files_from",
-        "format",
-        "groups",
-        "histories",
-        "hold",
-        "job_steps",
-        "jobs",
-        "limits",
-        "marks",
-        "needs",
-        "new_events",
-        "next_placement",
-        "orders",
-        "persisted",
-        "placements",
-        "projects",
-        "pruned",
-        "restored_from",
-        "results",
-        "retried",
-        "retries",
-        "revision",
-        "schedules",
-        "signals",
-        "state",
-        "steps",
-        "storage",
-        "submission",
-        "touched",
-        "unarchived",
-        "unarchiving",
-    )
+class Draft(Schema[None]):
+    """The changes of a command. Its methods read the state together with the changes so far; the state itself does
+    not change before `State.commit`. `schema` declares the values and the plain tables."""
 
     def __init__(self, state: State) -> None:
+        Schema.__init__(self, *values_of(state))
         self.state = state
-        self.format, self.limits, self.marks = state.format, state.limits, state.marks
-        self.histories = state.histories
-        self.hold, self.access = state.hold, state.access
-        self.next_placement = state.next_placement
         self.jobs: dict[str, Job] = {}
         self.groups: dict[GroupKey, Group] = {}
         self.placements: dict[int, Placement | None] = {}  #: None: it has ended
         self.ended: dict[ChunkKey, Ended] = {}
         self.retries: dict[ChunkKey, Retry | None] = {}  #: the third part of the key is the index
         self.results: dict[RowKey, ResultRow | None] = {}  #: None: it is deleted
-        self.executors: dict[str, Executor] = {}
-        self.failures: dict[str, Failures] = {}
-        self.drains: dict[str, Drain | None] = {}  #: None: the drain has ended
-        self.projects: dict[str, Project | None] = {}  #: None: it is deleted
-        self.schedules: dict[str, Schedule | None] = {}  #: None: it is deleted
         self.closed: list[GroupKey] = []  #: groups whose retries are deleted
         self.deleted_jobs: list[Job] = []
         self.deleted_archived: tuple[ArchivedJob, ...] = ()
         self.retried = 0  #: uid of a job whose failed result rows are all deleted
-        self.submission: Submission | None = None
         self.unarchiving = state.unarchiving
         self.unarchived: tuple[UnarchiveJob, ...] = ()  #: all parts of a job that returns from the archive
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
-        self.events: dict[int, JobEvents] = {}
         self.new_events: dict[int, dict[str, JobEvent]] = {}  #: by job uid and kind, in order; see `add_event`
         self.steps: list[Step] = []
-        self.job_steps: dict[
-            tuple[int, int], JobStep | None
-        ] = {}  #: of durable jobs, by uid and number; None: deleted
+        #: steps of durable jobs, by uid and number; None: it is deleted
+        self.job_steps: dict[tuple[int, int], JobStep | None] = {}
         self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
         self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
         self.pruned: list[Job] = []  #: jobs that are only in the database from now on
-        self.storage, self.files_from = state.storage, state.files_from
         self.archived: list[ArchiveChange] = []
         self.checkpoints: list[CheckpointChange] = []
         self.persisted = 0  #: new value of `State.persisted`; 0: unchanged
@@ -152,21 +90,21 @@ class Draft:
 
     def records(self) -> Iterator[Record]:
         """Yield all records that are written."""
-        for table in (
+        tables: list[dict[Any, Any]] = [
             self.jobs,
             self.groups,
             self.placements,
             self.ended,
             self.retries,
             self.results,
-            self.executors,
-            self.failures,
-            self.drains,
-            self.projects,
-            self.schedules,
-            self.events,
-        ):
-            yield from (record for record in cast(dict[Any, Record | None], table).values() if record is not None)
+        ]
+        tables += plain_tables_of(self)
+        for rows in tables:
+            yield from (record for record in rows.values() if record is not None)
+
+    def changed_tables(self) -> Iterator[str]:
+        """Return the names of the plain tables that the command changes, in order of declaration."""
+        return compress(PLAIN_TABLES, plain_tables_of(self))
 
     def changed_jobs(self) -> Iterator[int]:
         """Yield the uids of the jobs that are written or removed, or whose groups or steps are."""

@@ -6,46 +6,32 @@ empty tables are omitted: so an older release can read a snapshot that does not 
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import starmap
+from types import GenericAlias
 from typing import Any, TypeAlias
 
-from msgspec import Struct, convert, msgpack
-from msgspec.structs import replace
+from msgspec import Struct, convert, defstruct, msgpack
+from msgspec.structs import asdict, replace
 
 from tiflow.base.parts import in_parts
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import (
-    NO_ACCESS,
-    Access,
-    Deleted,
-    Drain,
     Ended,
-    Executor,
-    Failures,
     Group,
-    History,
-    Hold,
     Job,
-    JobEvents,
-    Mark,
     PackedRows,
     Placement,
-    Project,
     ResultRow,
     Retry,
     Saved,
-    Schedule,
     Signal,
-    Storage,
-    Story,
-    Submission,
 )
 from tiflow.sched.state.result_table import BlockKey, Rows, numbered
+from tiflow.sched.state.schema import PLAIN_TABLES, VALUE_FIELDS, StateSchema
 from tiflow.sched.state.step_table import share_parts, size_of
-from tiflow.spec.model import Millis
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import Step
 
@@ -55,28 +41,10 @@ FRAME_BYTES_MAX = 1 << 20  #: specs and results per frame; a larger row gets its
 _Row: TypeAlias = Any  #: a record, or a tuple of its key and the record
 
 
-class Head(Record, frozen=True):
-    """The attributes of `State` that are not tables."""
-
-    format: int
-    revision: int
-    now_ms: Millis
-    wall_ms: Millis
-    next_placement: int
-    persisted: int = 0
-    pruned_total: int = 0
-    storage: Storage = Storage()
-    archived: int = 0
-    files_from: str = ""
-    restored_from: str = ""
-    restored_at_ms: Millis = 0
-    limits: ClusterLimits = ClusterLimits()
-    digest: int = 0
-    marks: tuple[Mark, ...] = ()
-    hold: Hold | None = None
-    submissions_from_ms: Millis = 0
-    access: Access = NO_ACCESS
-    histories: tuple[History, ...] = ()
+#: the values of the state, as a record
+Head: Any = defstruct(
+    "Head", [(one.name, one.type, one.default) for one in VALUE_FIELDS], bases=(Record,), frozen=True
+)
 
 
 def encode_state(state: State) -> Iterator[bytes]:
@@ -89,21 +57,13 @@ def encode_state(state: State) -> Iterator[bytes]:
     archived, results = state.archived_jobs, state.results
     tables = [
         _Table("jobs", _values(state.jobs), _spec_size),
-        _Table("executors", _values(state.executors)),
         _Table("groups", _values(state.groups), _spec_size),
         _Table("placements", map(_pack_placement, _values(state.placements))),
         _Table("ended", starmap(_pack_ended, _items(state.ended))),
         *(_Table("retries", _with_key(key, _values(rows))) for key, rows in state.retries.items()),
         _Table("packed_rows", _values(results.packed), lambda packed: len(packed.data)),
         _Table("results", _result_rows(_items(results.plain)), _result_size),
-        _Table("deleted", _values(state.deleted)),
-        _Table("drains", _values(state.drains)),
-        _Table("failures", _values(state.failures)),
-        _Table("projects", _values(state.projects)),
-        _Table("schedules", _values(state.schedules), _schedule_size),
-        _Table("events", _values(state.events)),
-        _Table("stories", _values(state.stories), _story_size),
-        _Table("submissions", _values(state.submissions)),
+        *(_Table(name, _values(getattr(state, name)), table.size) for name, table in PLAIN_TABLES.items()),
         _Table("archived_counts", sorted(archived.counts.items())),
         _Table("archived_ids", _items(archived.uids)),
         _Table("archived_lacks_ids", [True] * archived.lacks_ids),
@@ -118,9 +78,11 @@ def encode_state(state: State) -> Iterator[bytes]:
     return _frames(head, tables)
 
 
-def decode_head(data: bytes) -> Head:
-    """Return only the head of an encoded state. Raises ValueError, like `decode_state`."""
-    return msgpack.decode(data[4 : 4 + int.from_bytes(data[:4], "big")], type=tuple[str, tuple[Head]])[1][0]
+def decode_head(data: bytes) -> StateSchema:
+    """Return only the values of an encoded state. Raises ValueError, like `decode_state`."""
+    length = int.from_bytes(data[:4], "big")
+    _, rows = msgpack.decode(data[4 : 4 + length], type=tuple[str, tuple[dict[str, Any]]])
+    return StateSchema(**_head_values(rows[0]))
 
 
 def decode_state(data: bytes) -> State:
@@ -167,7 +129,7 @@ def _released(rows: list[Any]) -> Iterator[Any]:
         yield rows.pop()
 
 
-def _frames(head: Head, tables: list[_Table]) -> Iterator[bytes]:
+def _frames(head: Record, tables: list[_Table]) -> Iterator[bytes]:
     yield _frame("state", [head])
     for table in tables:
         for rows in in_parts(table.rows, table.size, FRAME_BYTES_MAX, FRAME_ROWS_MAX) if table.rows else ():
@@ -211,14 +173,6 @@ def _spec_size(record: Job | Group) -> int:
     return record.spec_bytes
 
 
-def _schedule_size(schedule: Schedule) -> int:
-    return schedule.spec_bytes + 100 * len(schedule.archived_runs)
-
-
-def _story_size(story: Story) -> int:
-    return sum(map(len, story.blocks))
-
-
 def _result_size(row: tuple[int, int, ResultRow]) -> int:
     return len(row[2].results) + len(row[2].error)
 
@@ -237,10 +191,19 @@ _PLACEMENT_SETS = ("left", "started", "revoked", "blocked")
 # ---- decoding
 
 
+def _head_values(row: Any) -> dict[str, Any]:
+    return asdict(convert(row, Head))
+
+
 def _load_head(state: State, rows: list[Any]) -> None:
-    head = convert(rows[0], Head)
-    for name in Head.__struct_fields__:
-        setattr(state, name, getattr(head, name))
+    for name, value in _head_values(rows[0]).items():
+        setattr(state, name, value)
+
+
+def _load_plain(name: str, state: State, rows: list[Any]) -> None:
+    table, stored = PLAIN_TABLES[name], getattr(state, name)
+    for row in convert(rows, GenericAlias(list, table.record)):
+        stored[getattr(row, table.key)] = row
 
 
 def _load_jobs(state: State, rows: list[Any]) -> None:
@@ -248,10 +211,6 @@ def _load_jobs(state: State, rows: list[Any]) -> None:
         state.jobs[job.id] = job
         if job.spec.durable:
             share_parts(job.spec)
-
-
-def _load_executors(state: State, rows: list[Any]) -> None:
-    state.executors.update((executor.uid, executor) for executor in convert(rows, list[Executor]))
 
 
 def _load_groups(state: State, rows: list[Any]) -> None:
@@ -282,40 +241,8 @@ def _load_packed_rows(state: State, rows: list[Any]) -> None:
         state.results.add_packed(packed)
 
 
-def _load_submissions(state: State, rows: list[Any]) -> None:
-    state.submissions.update((record.client, record) for record in convert(rows, list[Submission]))
-
-
 def _load_unarchiving(state: State, rows: list[Any]) -> None:
     state.unarchiving += convert(rows, tuple[UnarchiveJob, ...])
-
-
-def _load_deleted(state: State, rows: list[Any]) -> None:
-    state.deleted.update((record.uid, record) for record in convert(rows, list[Deleted]))
-
-
-def _load_drains(state: State, rows: list[Any]) -> None:
-    state.drains.update((record.name, record) for record in convert(rows, list[Drain]))
-
-
-def _load_failures(state: State, rows: list[Any]) -> None:
-    state.failures.update((record.name, record) for record in convert(rows, list[Failures]))
-
-
-def _load_projects(state: State, rows: list[Any]) -> None:
-    state.projects.update((project.name, project) for project in convert(rows, list[Project]))
-
-
-def _load_schedules(state: State, rows: list[Any]) -> None:
-    state.schedules.update((schedule.name, schedule) for schedule in convert(rows, list[Schedule]))
-
-
-def _load_events(state: State, rows: list[Any]) -> None:
-    state.events.update((record.uid, record) for record in convert(rows, list[JobEvents]))
-
-
-def _load_stories(state: State, rows: list[Any]) -> None:
-    state.stories.update((record.uid, record) for record in convert(rows, list[Story]))
 
 
 def _load_checkpoints(state: State, rows: list[Any]) -> None:
@@ -344,26 +271,18 @@ def _ints(sets: dict[str, bytes]) -> dict[str, int]:
 
 _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     "state": _load_head,
+    **{name: partial(_load_plain, name) for name in PLAIN_TABLES},
     "jobs": _load_jobs,
-    "executors": _load_executors,
     "groups": _load_groups,
     "placements": _load_placements,
     "ended": _load_ended,
     "retries": _load_retries,
     "results": _load_results,
     "packed_rows": _load_packed_rows,
-    "submissions": _load_submissions,
     "unarchiving": _load_unarchiving,
     "archived_counts": lambda state, rows: state.archived_jobs.counts.update(rows),
     "archived_ids": lambda state, rows: state.archived_jobs.uids.update(rows),
     "archived_lacks_ids": lambda state, _: setattr(state.archived_jobs, "lacks_ids", True),
-    "deleted": _load_deleted,
-    "drains": _load_drains,
-    "failures": _load_failures,
-    "projects": _load_projects,
-    "schedules": _load_schedules,
-    "events": _load_events,
-    "stories": _load_stories,
     "checkpoints": _load_checkpoints,
     "fences": _load_fences,
     "steps": _load_steps,

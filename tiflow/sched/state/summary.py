@@ -35,5 +35,5 @@ class Summary(Struct):
         if state is None:
             del self.states[uid]
         else:
-            self.states[uid] = name = state.value  # the garbage collector skips a dict of plain strings
+            self.states[uid] = name = str(state)  # the garbage collector skips a dict of plain strings
             insort(self.uids.setdefault(name, []), uid)

@@ -15,32 +15,23 @@ from msgspec import Struct
 from tiflow.sched.state.archived_jobs import ArchivedJobs
 from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commands import UnarchiveJob
-from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
-    NO_ACCESS,
     Deleted,
-    Drain,
     Ended,
     Executor,
     Failures,
     Group,
     History,
-    Hold,
     Job,
-    JobEvents,
-    Mark,
     Placement,
     Project,
     Retry,
-    Schedule,
-    Storage,
-    Story,
-    Submission,
     group_spec,
 )
 from tiflow.sched.state.result_table import ResultTable
+from tiflow.sched.state.schema import StateSchema
 from tiflow.sched.state.step_table import StepTable
 from tiflow.sched.state.summary import Summary
 from tiflow.spec.model import GroupSpec, Millis
@@ -60,85 +51,21 @@ class Usage(Struct):
     follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
 
 
-class Tables:
-    """The replicated state. Only `State.commit` and `Machine.apply` write to it.
-
-    Attributes:
-        format: Format that all masters support.
-        limits: Current limits of the cluster.
-        hold: The current hold; None: there is none.
-        access: Tokens, revocations and secrets.
-        digest: Digest of all applied commands.
-        marks: Digests at the revisions where the masters compare them, oldest first.
-        revision: Number of applied commands.
-        now_ms: Log time in ms, which never decreases. All durations use it.
-        wall_ms: Wall clock of the leader at the newest entry, for display and schedules.
-        next_placement: Id of the next placement.
-        jobs: By id, in order of last write.
-        executors: By uid, in order of last write.
-        groups, placements, ended, results: By key.
-        retries: By group, then by first index.
-        deleted: By uid, in order of deletion.
-        drains: By name of the executor.
-        failures: Failures of executors, by name, in order of the newest failure.
-        schedules: By name, in order of creation.
-        projects: By name, in order of creation; projects without settings are missing.
-        events: By job uid, in order of the newest event; events that may not be in the metadata database yet.
-        stories: By job uid, in order of the newest step.
-        steps: The steps and signals of durable jobs.
-        submissions: By client, in order of submission.
-        submissions_from_ms: Log time from which on no submission was dropped.
-        archived_jobs: Counts and ids of the jobs in the archive.
-        unarchiving: The parts so far of a job that returns from the archive.
-        persisted: Revision up to which the metadata database is complete.
-        storage: Where archived jobs and checkpoints are stored.
-        archived: Number of changes to the archive of the masters (`sched.archive`).
-        checkpoints, files_from: Checkpoints that the masters store (`sched.checkpoints`).
-        pruned_total: Number of jobs that were ever pruned.
-        restored_from: Id of the lost cluster whose jobs were restored here; "": none.
-        restored_at_ms: Log time at which the restore began. Executors of the lost cluster may still hold leases.
-        histories: The oldest first; (): the cluster was never restored.
-    """
+class Tables(StateSchema):
+    """The replicated state, for readers. `schema` declares its values and plain tables; the other tables are here."""
 
     def __init__(self) -> None:
-        self.format = 1
-        self.limits = ClusterLimits()
-        self.hold: Hold | None = None
-        self.access = NO_ACCESS
-        self.digest = 0
-        self.marks: tuple[Mark, ...] = ()
-        self.revision = 0
-        self.now_ms: Millis = 0
-        self.wall_ms: Millis = 0
-        self.next_placement = 1
-        self.jobs: dict[str, Job] = {}
+        super().__init__()
+        self.jobs: dict[str, Job] = {}  #: by id, in order of last write
         self.groups: dict[GroupKey, Group] = {}
-        self.placements: dict[int, Placement] = {}
+        self.placements: dict[int, Placement] = {}  #: by id
         self.ended: dict[ChunkKey, Ended] = {}
-        self.retries: dict[GroupKey, dict[int, Retry]] = {}
+        self.retries: dict[GroupKey, dict[int, Retry]] = {}  #: by group, then by first index
         self.results = ResultTable()
-        self.executors: dict[str, Executor] = {}
-        self.deleted: dict[int, Deleted] = {}
-        self.drains: dict[str, Drain] = {}
-        self.failures: dict[str, Failures] = {}
-        self.schedules: dict[str, Schedule] = {}
-        self.projects: dict[str, Project] = {}
-        self.events: dict[int, JobEvents] = {}
-        self.stories: dict[int, Story] = {}
-        self.steps = StepTable()
-        self.submissions: dict[str, Submission] = {}
-        self.submissions_from_ms: Millis = 0
-        self.archived_jobs = ArchivedJobs()
-        self.unarchiving: tuple[UnarchiveJob, ...] = ()
-        self.persisted = 0
-        self.storage = Storage()
-        self.archived = 0
+        self.steps = StepTable()  #: the steps and signals of durable jobs
         self.checkpoints = CheckpointTable()
-        self.files_from = ""
-        self.pruned_total = 0
-        self.restored_from = ""
-        self.restored_at_ms: Millis = 0
-        self.histories: tuple[History, ...] = ()
+        self.archived_jobs = ArchivedJobs()  #: counts and ids of the jobs in the archive
+        self.unarchiving: tuple[UnarchiveJob, ...] = ()  #: the parts so far of a job that returns from the archive
         self._clear_indexes()
 
     # ---- queries
@@ -154,7 +81,7 @@ class Tables:
 
     def groups_of(self, job: Job) -> tuple[Group, ...]:
         """Return the groups of a job: those of its spec in order, then those that were added."""
-        return tuple(self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
+        return tuple([self.groups[job.uid, name] for name in self.group_names.get(job.uid, ())])  # a list is faster
 
     def placements_on(self, executor: str) -> Iterator[Placement]:
         """Yield the placements on the executor with this uid, oldest first."""
@@ -196,6 +123,10 @@ class Tables:
         """Return how long the executor is still excluded from placement because it keeps failing; 0: it is not."""
         failures = self.failures.get(executor.name)
         return max(0, failures.excluded_until_ms - now_ms) if failures else 0
+
+    def are_forgotten(self, failures: Failures) -> bool:
+        """Whether the failures are too old to count."""
+        return self.now_ms >= max(failures.at_ms, failures.excluded_until_ms) + self.limits.failures_kept_ms
 
     def job_revision(self, job: Job) -> int:
         """Return the revision of the last change to the job or one of its groups."""
