@@ -29,13 +29,12 @@ from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security import guest
 from tiflow.security.local_key import LocalKey
-from tiflow.security.principal import MASTER, Principal
+from tiflow.security.principal import MASTER, MASTER_HOST, Principal
 
 if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
     from cryptography import x509
 
 
-MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
 FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
 SOON_S = 14 * 86_400
@@ -138,16 +137,25 @@ class Tls(Struct, tag=True, dict=True):
             Unauthenticated: The CA has not signed it, it has no role, or it belongs to another cluster.
             PermissionDenied: It is not in `allowed_cn`.
         """
-        from tiflow.security.certificates import common_name, is_signed, principal_of
+        from tiflow.security.certificates import is_signed
 
         chain = _certificates("certificate", "of the caller", chain_pem)
         if not is_signed(chain, _certificates("ca-path", self.ca_path, self._files().ca)):
             raise Unauthenticated("the CA of this cluster has not signed your certificate; use another one")
-        if self.allowed_cn and (name := common_name(chain[0])) not in self.allowed_cn:
+        return self.identify_verified(chain_pem)
+
+    def identify_verified(self, pem: bytes) -> Principal:
+        """Like `identify`, after a handshake with `context`. That handshake trusts only the CA and has already
+        verified the chain, whereas a gRPC port also accepts the guest certificate."""
+        from tiflow.security.certificates import common_name, principal_of
+
+        certificate = _certificates("certificate", "of the caller", pem)[0]
+        name = common_name(certificate)
+        if self.allowed_cn and name not in self.allowed_cn:
             raise PermissionDenied(
                 f"the common name of your certificate, {name}, is not in [security] cert-allowed-cn of the server"
             )
-        owner = principal_of(chain[0])
+        owner = principal_of(certificate)
         if owner is None:
             raise Unauthenticated(f"your certificate {_NO_ROLE}")
         cluster, principal = owner
@@ -204,7 +212,7 @@ class Tls(Struct, tag=True, dict=True):
         authorities, chain = self._parse(files)
         if not chain:
             return
-        from tiflow.security.certificates import is_signed
+        from tiflow.security.certificates import is_signed, names_of
 
         first, last, now = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc, datetime.now(UTC)
         if not first <= now <= last:
@@ -440,8 +448,11 @@ def shown_authorities(address: str) -> list[str]:
         _connect(address) as raw,
         context.wrap_socket(raw) as connection,
     ):
-        chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
-    return [one.public_bytes() for one in chain or ()][1:]
+        if sys.version_info >= (3, 13):
+            return [ssl.DER_cert_to_PEM_cert(one) for one in connection.get_unverified_chain()[1:]]
+        # older versions have only the private method on which the public one is built
+        chain = connection._sslobj.get_unverified_chain() or []  # type: ignore[attr-defined]
+        return [one.public_bytes() for one in chain[1:]]
 
 
 def _connect(address: str) -> socket.socket:
@@ -492,16 +503,6 @@ def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as error:
         raise InvalidArgument(f"{key} = {path}: must be a PEM certificate ({error})") from None
-
-
-def names_of(certificate: "x509.Certificate") -> list[str]:
-    from cryptography import x509
-
-    try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return []
-    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 
 def covers(name: str, host: str) -> bool:

@@ -18,7 +18,7 @@ from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
-from tiflow.web.server import ABORT_AFTER, CERTIFICATES
+from tiflow.web.server import ABORT_AFTER, CERTIFICATE
 from tiflow.web.session import take_token
 
 
@@ -43,8 +43,10 @@ class WebGate:
             await send(message)
 
         try:
-            token, certificates = take_token(HTTPConnection(scope)), scope["state"].get(CERTIFICATES)
-            connected = self._connections.by_proof(certificates) if certificates and not token else None
+            token, certificate = take_token(HTTPConnection(scope)), scope["state"].get(CERTIFICATE)
+            connected = None
+            if certificate and not token:
+                connected = self._connections.by_verified_certificate(certificate)
             principal = connected or STRANGER  # for the audit log, if the certificate is revoked
             principal = await self._authenticator.authenticate(token, connected, peer)
             right = rights.right_of(row)
@@ -76,7 +78,7 @@ class WebGate:
                 self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
 
     def note_other_site(self, scope: Scope) -> None:
-        """Record a refusal by `Guard`. The path is left out, so that repeated refusals are equal."""
+        """Record a refusal by `SiteGuard`. The path is left out, so that repeated refusals are equal."""
         self._audit.record(STRANGER, _peer(scope), "HTTP with a foreign Host or Origin", PermissionDenied.code)
 
     def _is_open(self, row: str) -> bool:
