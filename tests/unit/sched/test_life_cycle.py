@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import NotFound
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.tasks import lowest
 from tiflow.sched.plan.duties import due, next_due_ms
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.bitsets import lowest
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,

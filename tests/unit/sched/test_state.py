@@ -11,8 +11,8 @@ from tiflow.errors import (
 )
 from tiflow.sched.apply import machine
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
-from tiflow.sched.apply.tasks import runs
 from tiflow.sched.query.tasks import results, task_state, tasks
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,

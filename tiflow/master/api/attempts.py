@@ -22,7 +22,8 @@ from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
-from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state import bitsets
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
@@ -120,7 +121,7 @@ class AttemptService:
             for one in sorted(placements, key=lambda one: one.id):
                 for index in (index for run in runs(one.left, one.start) for index in range(*run)):
                     if (one.id, index) >= request.start:
-                        kind = "running" if one.started >> (index - one.start) & 1 else "placed"
+                        kind = "running" if bitsets.has_bit(one.started, index - one.start) else "placed"
                         yield PlacedTask(one.job_id, one.group, index, one.attempt, kind, one.placed_at_ms, one.id)
 
         return await offload(lambda: list(islice(tasks(), min(request.limit, LIST_MAX))))

@@ -140,7 +140,7 @@ def check_placed(state: State, executor: Principal, request: Any) -> None:
     holder = getattr(request, "holder", None) or api.Holder("", request.uid, MASTER, request.attempt)
     for row in state.placements_on(state.names.get(executor.name, "")):
         if (row.uid, row.attempt) == (holder.uid, holder.attempt):
-            left = (index for index in range(row.start, row.stop) if row.left >> (index - row.start) & 1)
+            left = (index for index in range(row.start, row.stop) if row.has(index))
             names = (MASTER if row.group == MASTER_GROUP else f"{row.group}/{index}" for index in left)
             if holder.name in names:
                 return

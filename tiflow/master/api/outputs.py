@@ -7,7 +7,8 @@ from contextlib import suppress
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.rpc import api
-from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state import bitsets
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import RerunLost
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ResultRow, group_spec
@@ -31,7 +32,7 @@ async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[s
     try:
         async for _, row in in_slices(state.results.of_group(*key)):
             if row.outcome == "succeeded":
-                valid = ((1 << (row.stop - row.start)) - 1) & ~int.from_bytes(row.rerun, "little")
+                valid = bitsets.full(row.stop - row.start) & ~row.rerun_bits
                 tasks += [(start, stop, row.attempt, row.executor) for start, stop in runs(valid, row.start)]
     except KeyError:
         raise Unavailable("it was retried or deleted meanwhile") from None
@@ -67,7 +68,7 @@ async def reruns(state: State, request: api.FindOutputs) -> list[RerunLost]:
 
 
 def _has_valid(row: ResultRow, start: int, stop: int) -> bool:
-    valid = ((1 << (row.stop - row.start)) - 1) & ~int.from_bytes(row.rerun, "little")
+    valid = bitsets.full(row.stop - row.start) & ~row.rerun_bits
     return any(first < stop and start < last for first, last in runs(valid, row.start))
 
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from tiflow.errors import NotLeader, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
 from tiflow.security.principal import EXECUTOR, JOIN, MASTER, SUBMITTER, TASK, UNVERIFIED, USER, VIEWER, Principal
@@ -197,7 +198,7 @@ class Authenticator:
 
 def _has_any(row: Placement, bits: int, start: int, stop: int) -> bool:
     """Whether a bit set of a placement contains one of the tasks [start, stop)."""
-    return row.start <= start < stop <= row.stop and bool(bits >> start - row.start & (1 << stop - start) - 1)
+    return row.start <= start < stop <= row.stop and bool(bits & bitsets.mask(start, stop, row.start))
 
 
 def wrong_token() -> Unauthenticated:

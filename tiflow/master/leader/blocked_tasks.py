@@ -86,7 +86,7 @@ class Waits:
         wanted = {id: set(tasks) if starting else set[int]() for id, tasks in blocked.items()}
         for key, wait in list(self._waits.items()):
             placement = state.placements.get(wait.placement)
-            if placement is None or not placement.left >> (wait.index - placement.start) & 1 or now_s >= wait.until_s:
+            if placement is None or not placement.has(wait.index) or now_s >= wait.until_s:
                 del self._waits[key]
             elif not _has_unfinished_tasks(state, wait.job_uid):
                 wait.idle_s = now_s

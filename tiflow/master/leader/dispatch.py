@@ -23,6 +23,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.access import missing_secret, secret_sources
 from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.duties import recalled
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Deleted, Group, Job, Placement, group_spec
 from tiflow.security.principal import STRANGER, Caller
@@ -238,7 +239,7 @@ def assignment(
     if spec.attachments:
         needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
         spec = replace(spec, attachments=needed)
-    full = (1 << (placement.stop - placement.start)) - 1
+    full = bitsets.full(placement.stop - placement.start)
     message = pb.Assignment(
         placement=placement.id,
         job_id=placement.job_id,

@@ -187,7 +187,7 @@ class MemberTracker:
         state = self._machine.state
         for (uid, group, index), reported in self._reported.copy().items():
             placement = state.placements.get(reported.placement)
-            if reported.samples and placement is not None and placement.left >> (index - placement.start) & 1:
+            if reported.samples and placement is not None and placement.has(index):
                 job, name = state.job_ids[uid], name_of(group, index, state.groups[uid, group].count)
                 for sample in reported.samples:
                     yield job, name or MASTER_GROUP, sample

@@ -60,7 +60,7 @@ class Traces:
         if placement.id not in self._open:
             index, now_s = placement.start + self._gap(), time.monotonic()
             while index < placement.stop and self._began_s[0] <= now_s - 1 and self._count < OPEN_MAX:
-                if placement.left >> (index - placement.start) & 1:
+                if placement.has(index):
                     self._began_s.append(now_s)
                     self._begin(placement, index)
                 index += 1 + self._gap()

@@ -107,7 +107,7 @@ class WorkMetrics:
             if event.placement not in draft.placements:
                 continue
             old, tasks = state.placements[event.placement], event.stop - event.start
-            if not old.start <= event.start < event.stop <= old.stop or not old.left >> (event.start - old.start) & 1:
+            if not old.start <= event.start < event.stop <= old.stop or not old.has(event.start):
                 continue  # invalid or repeated
             if event.kind in ("succeeded", "failed"):
                 self._run.observe(event.run_ms / 1_000, tasks)

@@ -9,7 +9,7 @@ import structlog
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.daemon.turns import Turns
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import Placement
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX

@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from tiflow.sched.apply.projects import check_quotas
 from tiflow.sched.apply.submissions import parse_token, repeated
-from tiflow.sched.apply.tasks import fresh_runs, runs, unset_succeeded
+from tiflow.sched.apply.tasks import fresh_runs, unset_succeeded
+from tiflow.sched.state import bitsets
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
@@ -219,9 +221,10 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
         )
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
-    rerun = int.from_bytes(row.rerun, "little")
+    rerun = row.rerun_bits
     if command.files_stop:
-        missing = ((bit << max(0, min(command.files_stop, row.stop) - command.index)) - bit) & ~rerun
+        stop = max(command.index, min(command.files_stop, row.stop))
+        missing = bitsets.mask(command.index, stop, row.start) & ~rerun
         if missing and job.spec.on_lost_result == "rerun" and not job.closed:
             _run_again(draft, job, command.row, missing)
         return
@@ -253,7 +256,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
 def runs_again(state: State, command: RerunLost) -> bool:
     """Whether an earlier command has already handled the loss of this result."""
     row = state.results.get((command.uid, command.row))
-    return row is not None and bool(int.from_bytes(row.rerun, "little") >> max(0, command.index - row.start) & 1)
+    return row is not None and bitsets.has_bit(row.rerun_bits, max(0, command.index - row.start))
 
 
 def _lost_bits(row: ResultRow) -> int:
@@ -262,7 +265,7 @@ def _lost_bits(row: ResultRow) -> int:
     if row.outcome != "succeeded" or not row.results:
         return 0
     lost = sum((url == "") << offset for offset, url in enumerate(_urls(row)))
-    return lost & ~int.from_bytes(row.rerun, "little")
+    return lost & ~row.rerun_bits
 
 
 def _urls(row: ResultRow) -> list[str | None]:
@@ -279,7 +282,7 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
     key = (job.uid, row.group)
     group = draft.group(key)
     assert group is not None, f"row {number} of job {job.id} has no group"
-    draft.results[job.uid, number] = _with_rerun(row, int.from_bytes(row.rerun, "little") | bits)
+    draft.results[job.uid, number] = _with_rerun(row, row.rerun_bits | bits)
     _add_lost_step(draft, job, row, bits, again=True)
     for start, stop in runs(bits, row.start):
         for index in range(start, stop):

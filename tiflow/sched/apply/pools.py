@@ -7,7 +7,8 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.jobs import check_specs, close_job
 from tiflow.sched.apply.projects import check_tasks_quota
-from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state import bitsets
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import AddGroup, CancelTasks, CloseGroups
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
@@ -149,7 +150,7 @@ def _by_chunk(start: int, stop: int) -> Iterator[tuple[int, int]]:
     while start < stop:
         chunk, first = divmod(start, CHUNK_TASKS)
         count = min(stop - start, CHUNK_TASKS - first)
-        yield chunk, ((1 << count) - 1) << first
+        yield chunk, bitsets.mask(first, first + count)
         start += count
 
 
@@ -171,7 +172,7 @@ def _revoke_running(draft: Draft, key: GroupKey, start: int, stop: int) -> None:
     for placement in draft.state.placements_of(key[0]):
         first, last = max(start, placement.start), min(stop, placement.stop)
         if placement.group == key[1] and first < last:
-            named = ((1 << (last - first)) - 1) << (first - placement.start)
+            named = bitsets.mask(first, last, placement.start)
             bits = named & placement.left & ~placement.revoked
             if bits:
                 draft.placements[placement.id] = replace(placement, revoked=placement.revoked | bits)

@@ -13,7 +13,9 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.jobs import find_job, with_deadlines
 from tiflow.sched.apply.projects import check_quotas
 from tiflow.sched.apply.step_retry import retry_durable
-from tiflow.sched.apply.tasks import failed_bits, runs
+from tiflow.sched.apply.tasks import failed_bits
+from tiflow.sched.state import bitsets
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -76,7 +78,7 @@ def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: Ret
         if command.group not in ("", group.name):
             continue
         for retry in tuple(draft.state.retries.get((job.uid, group.name), {}).values()):
-            whole = (1 << (retry.stop - retry.index)) - 1
+            whole = bitsets.full(retry.stop - retry.index)
             chosen = whole & (_bits(ranges, retry.index) if command.tasks else whole)
             due_at_ms = min(retry.due_at_ms, draft.state.now_ms)
             for bits, changed in (
@@ -162,7 +164,7 @@ def _bits(ranges: Sequence[tuple[int, int]], first: int) -> int:
     for start, stop in ranges[begin : bisect_right(ranges, (first + CHUNK_TASKS,))]:
         low, high = max(start - first, 0), min(stop - first, CHUNK_TASKS)
         if low < high:
-            bits |= (1 << high) - (1 << low)
+            bits |= bitsets.mask(low, high)
     return bits
 
 

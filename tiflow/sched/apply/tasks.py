@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.apply.failures import record_failed_start, record_success
+from tiflow.sched.state import bitsets
+from tiflow.sched.state.bitsets import lowest, runs
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
@@ -109,7 +111,7 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         ):
             ignored += 1
             continue
-        named = ((1 << (event.stop - event.start)) - 1) << (event.start - placement.start)
+        named = bitsets.mask(event.start, event.stop, placement.start)
         bits = named & placement.left
         whole = bits == named
         end = _END_HANDLERS.get(event.kind)
@@ -143,7 +145,7 @@ def reusable_slots(state: State, command: TaskEvents) -> int:
             continue
         spec = state.jobs[placement.job_id].spec
         if waiting == [(spec.priority, spec.project)] and (placement.uid, placement.group) not in state.constrained:
-            named = ((1 << (event.stop - event.start)) - 1) << (event.start - placement.start)
+            named = bitsets.mask(event.start, event.stop, placement.start)
             ended[placement.id] = ended.get(placement.id, 0) | (named & placement.left & ~placement.blocked)
     return sum(bits.bit_count() for bits in ended.values())
 
@@ -246,7 +248,7 @@ def _collect_bits(bits_of: Callable[[int], int], start: int, stop: int) -> int:
         shift = number * CHUNK_TASKS - start
         found = bits_of(number)
         bits |= found << shift if shift >= 0 else found >> -shift
-    return bits & ((1 << (stop - start)) - 1)
+    return bits & bitsets.full(stop - start)
 
 
 def fresh_runs(state: State, group: Group) -> Iterator[tuple[int, int]]:
@@ -258,30 +260,7 @@ def fresh_runs(state: State, group: Group) -> Iterator[tuple[int, int]]:
     for start in range(group.cursor, group.count, CHUNK_TASKS):
         stop = min(group.count, start + CHUNK_TASKS)
         gone = revoked_bits(lambda chunk: state.ended.get(chunk, Ended()), key, start, stop)
-        yield from runs(((1 << (stop - start)) - 1) & ~gone, start)
-
-
-def runs(bits: int, start: int) -> Iterator[tuple[int, int]]:
-    """Yield the ranges [start, stop) of tasks in a bit set whose bit 0 is task `start`, in order."""
-    while bits:
-        skip = (bits & -bits).bit_length() - 1
-        bits >>= skip
-        start += skip
-        length = (~bits & (bits + 1)).bit_length() - 1
-        yield start, start + length
-        bits >>= length
-        start += length
-
-
-def lowest(bits: int, count: int) -> int:
-    """Return the `count` lowest of the set bits."""
-    if bits.bit_count() <= count:
-        return bits
-    kept = 0
-    for _ in range(count):
-        kept |= bits & -bits
-        bits &= bits - 1
-    return kept
+        yield from runs(bitsets.full(stop - start) & ~gone, start)
 
 
 def backoff_ms(policy: RetryPolicy, uid: int, index: int, attempt: int, failures: int) -> Millis:
@@ -314,12 +293,12 @@ def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
         return None
     failures, lost_on = 0, _NO_LOSSES
     cursor = group.cursor
-    left = (1 << (place.stop - place.start)) - 1
+    left = bitsets.full(place.stop - place.start)
     if place.attempt == 1 and not group.steps:
         if place.start < cursor or place.stop > group.count:
             return None
         gone = revoked_bits(draft.chunk, key, cursor, place.stop) if group.revoked else 0
-        skipped = (1 << (place.start - cursor)) - 1
+        skipped = bitsets.full(place.start - cursor)
         left &= ~(gone >> (place.start - cursor))
         if gone & skipped != skipped or not left:
             return None
@@ -399,11 +378,11 @@ def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: b
     if placement.blocked:
         placement = _set_blocked(draft, placement, placement.blocked & ~bits)
     left = placement.left & ~bits
-    draft.placements[placement.id] = (
-        replace(placement, left=left, started=placement.started & left, revoked=placement.revoked & left)
-        if left
-        else None
-    )
+    if left:
+        rest = replace(placement, left=left, started=placement.started & left, revoked=placement.revoked & left)
+        draft.placements[placement.id] = rest
+    else:
+        draft.placements[placement.id] = None
     key = (placement.uid, placement.group)
     group = draft.group(key)
     assert group is not None, f"placement {placement.id} has no group"
@@ -412,9 +391,9 @@ def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: b
     draft.groups[key] = group
     if gone:
         _add_steps(draft, placement, gone, "canceled")
-    for chunk, mask in _chunks(placement, gone):
-        ended = draft.chunk((*key, chunk))
-        draft.ended[(*key, chunk)] = replace(ended, revoked=ended.revoked | mask)
+        for chunk, mask in _chunks(placement, gone):
+            ended = draft.chunk((*key, chunk))
+            draft.ended[(*key, chunk)] = replace(ended, revoked=ended.revoked | mask)
     draft.touched[placement.uid] = None
     return group, bits & ~gone
 
@@ -523,7 +502,7 @@ def _chunks(placement: Placement, bits: int) -> Iterator[tuple[int, int]]:
         yield chunk + 1, high
 
 
-_CHUNK_MASK = (1 << CHUNK_TASKS) - 1
+_CHUNK_MASK = bitsets.full(CHUNK_TASKS)
 
 
 def _add_row(

@@ -12,6 +12,7 @@ from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.jobs import check_room, id_is_taken
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
@@ -43,7 +44,9 @@ def unarchive_commands(
 
 def _parts(uid: int, archive: State, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
     limits = (lambda record: len(msgpack.encode(record))), PART_BYTES, PART_RECORDS
-    ended = ((name, chunk, tuple(map(_bytes, astuple(sets)))) for (_, name, chunk), sets in archive.ended.items())
+    ended = (
+        (name, chunk, tuple(map(bitsets.to_bytes, astuple(sets)))) for (_, name, chunk), sets in archive.ended.items()
+    )
     rows = (row for (_, block), rows in archive.results.plain.items() for row in numbered(block, rows))
     yield from (UnarchiveJob(uid, groups=tuple(part)) for part in in_parts(archive.groups.values(), *limits))
     yield from (UnarchiveJob(uid, ended=tuple(part)) for part in in_parts(ended, *limits))
@@ -56,10 +59,6 @@ def _parts(uid: int, archive: State, checkpoints: Sequence[Saved]) -> Iterator[U
         yield UnarchiveJob(uid, fences=fences)
     for part in map(dict, in_parts(rows, *limits)):
         yield UnarchiveJob(uid, row_numbers=tuple(part), rows=tuple(part.values()))
-
-
-def _bytes(bits: int) -> bytes:
-    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
 def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
@@ -84,7 +83,7 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
         draft.job_steps.update(((uid, step.spec.number), step) for step in part.steps)
         draft.signals.update(((uid, signal.token), signal) for signal in part.signals)
         for name, chunk, sets in part.ended:
-            draft.ended[uid, name, chunk] = Ended(*(int.from_bytes(bits, "little") for bits in sets))
+            draft.ended[uid, name, chunk] = Ended(*map(bitsets.from_bytes, sets))
         if state.storage.place == MASTERS:  # a database has kept them
             values: dict[str, Saved | None] = {saved.key: saved for saved in part.checkpoints}
             draft.checkpoints.append(CheckpointChange(uid, values, dict(part.fences)))

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Iterator
 
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Placement
 
@@ -40,7 +41,7 @@ def ranges_in(state: State, group: Group, states: Collection[str], start: int) -
 
 def _chunk(group: Group, start: int, ended: Ended, placements: list[Placement]) -> bytes:
     size = max(0, min(CHUNK_TASKS, group.count - start))
-    rest, placed, started, cells = (1 << size) - 1, 0, 0, 0
+    rest, placed, started, cells = bitsets.full(size), 0, 0, 0
     for one in placements:
         up, down = max(0, one.start - start), max(0, start - one.start)
         placed |= one.left << up >> down
@@ -53,7 +54,7 @@ def _chunk(group: Group, start: int, ended: Ended, placements: list[Placement]) 
         (PLACED, placed),
         (SKIPPED, rest * group.was_skipped),
         (CANCELED, rest * group.closed),
-        (RETRY, (1 << max(0, min(size, group.cursor - start))) - 1),
+        (RETRY, bitsets.full(max(0, min(size, group.cursor - start)))),
     ):
         cells |= code * int(f"{tasks & rest:b}", 16)  # each binary digit becomes a hexadecimal one
         rest &= ~tasks

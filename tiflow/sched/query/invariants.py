@@ -7,6 +7,7 @@ from msgspec import msgpack
 from tiflow.sched.apply.dependencies import decide
 from tiflow.sched.apply.schedules import active_runs
 from tiflow.sched.query.tasks import results, task_state
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
@@ -121,7 +122,7 @@ def _check_group(state: State, group: Group) -> None:
         assert retry.attempt > 1 or group.steps, retry
         assert len(set(retry.lost_on)) < state.limits.lost_executors_max, retry
         assert len(retry.lost_on) < state.limits.losses_max, retry
-        retried = _joined(retried, ((1 << (retry.stop - index)) - 1) << index)
+        retried = _joined(retried, bitsets.mask(index, retry.stop))
     whole = _joined(_joined(succeeded, failed), _joined(running, retried))
     assert whole >> group.cursor == 0, f"{key}: a task at or after the cursor was placed"
     whole = _joined(whole, revoked)
@@ -135,7 +136,7 @@ def _check_group(state: State, group: Group) -> None:
     if group.closed or group.was_skipped:
         assert not retried, group
     else:
-        placed, steps = (1 << group.cursor) - 1, state.steps.of(group.uid).steps
+        placed, steps = bitsets.full(group.cursor), state.steps.of(group.uid).steps
         for index, number in enumerate(group.steps):
             if steps[number].needed:
                 retried, whole = retried | 1 << index, _joined(whole, 1 << index)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, Placement, ResultRow, TaskState
 from tiflow.spec.model import Framework, decode_results

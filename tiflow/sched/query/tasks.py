@@ -6,8 +6,9 @@ from itertools import chain, islice
 
 from msgspec import Struct
 
-from tiflow.sched.apply.tasks import fresh_runs, runs
-from tiflow.sched.state import model
+from tiflow.sched.apply.tasks import fresh_runs
+from tiflow.sched.state import bitsets, model
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, Progress, ResultRow, Retry, TaskState
 from tiflow.spec.model import Command, Framework, Millis
@@ -170,7 +171,7 @@ def _canceled(state: State, group: Group) -> Iterator[Tasks]:
             running[index // CHUNK_TASKS] = running.get(index // CHUNK_TASKS, 0) | 1 << (index % CHUNK_TASKS)
     for chunk, ended in _chunks(state, group):
         size = min(CHUNK_TASKS, group.count - chunk * CHUNK_TASKS)
-        bits = ((1 << size) - 1) & ~(ended.succeeded | ended.failed | running.get(chunk, 0))
+        bits = bitsets.full(size) & ~(ended.succeeded | ended.failed | running.get(chunk, 0))
         for start, stop in runs(bits, chunk * CHUNK_TASKS):
             yield Tasks(group.name, start, stop, TaskState.CANCELED)
 

@@ -82,8 +82,9 @@ class State(Tables):
             self.results.drop_failed(draft.retried, self.group_names[draft.retried])
         if draft.results:
             self.results.write(draft.results)
-        for uid in dict(draft.dropped):
-            self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
+        if draft.dropped:
+            for uid in dict(draft.dropped):
+                self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
         for job in draft.jobs.values():  # a job is written whenever its state changes
             self._index_state(job)
             if job.spec.durable:
@@ -142,8 +143,9 @@ class State(Tables):
             self.framework.pop(job.uid, None)
         elif job.spec.framework and job.uid not in self.framework:  # it is new, or runs again
             self.framework[job.uid] = None
-            for uid in [uid for uid in self.framework if uid > job.uid] if job.uid < self.revision else ():
-                self.framework[uid] = self.framework.pop(uid)  # moves it to the end
+            if job.uid < self.revision:  # an older job runs again, so the newer jobs move behind it
+                for uid in [uid for uid in self.framework if uid > job.uid]:
+                    self.framework[uid] = self.framework.pop(uid)
         for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms):
             if at_ms and (old is None or at_ms not in _deadlines(old)):
                 heappush(self.deadlines, (at_ms, job.uid))
@@ -161,8 +163,11 @@ class State(Tables):
             self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write_signal(uid, signal))
 
     def _index_orphans(self, job: Job) -> None:
-        children = (self.job_of(step.child_uid) for step in self.steps.of(job.uid).open_steps())
-        for one in (self.jobs[job.id], *filter(None, children if job.closed or job.retry_token else ())):
+        jobs = [self.jobs[job.id]]
+        if job.closed or job.retry_token:
+            children = (self.job_of(step.child_uid) for step in self.steps.of(job.uid).open_steps())
+            jobs += filter(None, children)
+        for one in jobs:
             parent = self.job_of(one.parent[0]) if one.parent else None
             if one.parent and not one.closed and (parent is None or parent.closed):
                 self.orphans.add(one.uid)
@@ -175,7 +180,8 @@ class State(Tables):
     def _count_spec(self, owner: Job | Schedule, more_bytes: int) -> None:
         if more_bytes:
             self.spec_bytes += more_bytes
-            if total := self.spec_bytes_of.pop(owner.spec.project, 0) + more_bytes:
+            total = self.spec_bytes_of.pop(owner.spec.project, 0) + more_bytes
+            if total:
                 self.spec_bytes_of[owner.spec.project] = total
 
     def _summarize(self, job: Job, state: JobState | None) -> None:
@@ -269,8 +275,12 @@ class State(Tables):
         row = placement or old
         if row is None:  # created and ended by the same command
             return
-        change = (placement.left.bit_count() if placement else 0) - (old.left.bit_count() if old else 0)
-        blocked = (placement.blocked.bit_count() if placement else 0) - (old.blocked.bit_count() if old else 0)
+        change = blocked = 0
+        if placement is not None:
+            change, blocked = placement.left.bit_count(), placement.blocked.bit_count()
+        if old is not None:
+            change -= old.left.bit_count()
+            blocked -= old.blocked.bit_count()
         if change or blocked:
             self._count_tasks(row, change, blocked)
         if placement is None:
@@ -321,9 +331,9 @@ class State(Tables):
             self._set_alarm(retry.due_at_ms)
             return
         rows = self.retries.get(key)
-        if rows is None or (old := rows.pop(index, None)) is None:
+        if rows is None or index not in rows:
             return
-        if old.lost_on:
+        if rows.pop(index).lost_on:
             _remove(self.lost, key, index)
         if not rows:
             del self.retries[key], self.due[key]
@@ -356,8 +366,10 @@ class State(Tables):
         return job is not None and at_ms in _deadlines(job)
 
     def _update_usage(self, group: Group, old: Group | None) -> None:
-        waiting = group.queued - (old.queued if old else 0)
-        running = group.running - group.blocked - (old.running - old.blocked if old else 0)
+        waiting, running = group.queued, group.running - group.blocked
+        if old is not None:
+            waiting -= old.queued
+            running -= old.running - old.blocked
         if waiting or running:
             self._change_usage(self.jobs[self.job_ids[group.uid]].spec.project, waiting=waiting, running=running)
 
@@ -371,7 +383,9 @@ class State(Tables):
     def _change_usage(self, project: str, *, jobs: int = 0, waiting: int = 0, running: int = 0) -> None:
         if not (jobs or waiting or running):
             return
-        usage = self.usage.setdefault(project, Usage())
+        usage = self.usage.get(project)
+        if usage is None:
+            usage = self.usage[project] = Usage()
         usage.jobs += jobs
         usage.waiting += waiting
         usage.running += running

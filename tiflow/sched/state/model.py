@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 from msgspec import field
 
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
@@ -266,7 +267,7 @@ class Placement(Record, frozen=True):
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""
-        return self.start <= index < self.stop and bool(self.left >> (index - self.start) & 1)
+        return self.start <= index < self.stop and bitsets.has_bit(self.left, index - self.start)
 
     @property
     def suspect(self) -> bool:
@@ -496,6 +497,10 @@ class ResultRow(Record, frozen=True):
     rerun: bytes = b""  #: bit set, little endian, of the tasks that run again because their result was lost
     cpu_us: int = 0  #: CPU time of the whole range
     memory_bytes: int = 0  #: highest resident memory of a task
+
+    @property
+    def rerun_bits(self) -> int:
+        return bitsets.from_bytes(self.rerun)
 
 
 class PackedRows(Record, frozen=True):

@@ -15,6 +15,7 @@ from msgspec import Struct, convert, defstruct, msgpack
 from msgspec.structs import asdict, replace
 
 from tiflow.base.parts import in_parts
+from tiflow.sched.state import bitsets
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
@@ -166,7 +167,7 @@ def _with_key(key: tuple[int | str, ...], records: Iterable[Record]) -> Iterator
 def _bit_sets(record: Record, names: tuple[str, ...]) -> dict[str, bytes]:
     """Return the bit sets that are not empty, as bytes."""
     sets = ((name, getattr(record, name)) for name in names)
-    return {name: bits.to_bytes((bits.bit_length() + 7) // 8, "little") for name, bits in sets if bits}
+    return {name: bitsets.to_bytes(bits) for name, bits in sets if bits}
 
 
 def _spec_size(record: Job | Group) -> int:
@@ -266,7 +267,7 @@ def _load_signals(state: State, rows: list[Any]) -> None:
 
 
 def _ints(sets: dict[str, bytes]) -> dict[str, int]:
-    return {name: int.from_bytes(data, "little") for name, data in sets.items()}
+    return {name: bitsets.from_bytes(data) for name, data in sets.items()}
 
 
 _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
