@@ -1,0 +1,15 @@
+"""Small helpers that know nothing about jobs or clusters.
+
+Every process uses this package, including clients on macOS and Windows, the guardian and the worker processes. Those
+processes must start quickly, so each module imports as little as it can, and this file imports nothing.
+
+- `values` parses durations, sizes and addresses, and `toml` reads TOML files. Their errors name the key, the value and
+  the remedy. `terminal` formats numbers for people.
+- `files` writes files atomically. `shared_store` reads and writes the store of results that all executors share.
+  `stderr` writes the last words of a process without blocking.
+- `clock` is the wall clock, which tests replace. `ids` generates ids, and `parts` splits large data into messages.
+- `grpc_channel` is the one place that creates gRPC channels.
+- `startup` defers imports, `entry_points` finds plug-ins, and `systems` checks what this installation can do.
+
+Helpers that only masters and executors need, such as logs, metrics and background tasks, are in `tiflow.daemon`.
+"""

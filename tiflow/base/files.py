@@ -2,6 +2,9 @@
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import BufferedRandom
 
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 
@@ -15,6 +18,41 @@ def sync_directory(path: str | os.PathLike[str]) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+@contextmanager
+def atomic_writer(
+    path: str | os.PathLike[str], *, mode: int = 0o600, durable: bool = True, replaces: bool = True
+) -> Iterator[BufferedRandom]:
+    """Open a draft, which becomes the file `path` when the block ends without an error. Raises OSError.
+
+    Readers see the old file or the complete new one. Several threads or processes may write the same path. A crash
+    can leave the draft behind, as `.NAME.RANDOM.tmp`; NAME is cut to 56 characters.
+
+    Args:
+        path: The file. Its directory must exist.
+        mode: The permissions of the new file, before the umask.
+        durable: Whether the file must survive a power cut.
+        replaces: Whether an existing file is replaced. Otherwise the draft is discarded.
+    """
+    directory, name = os.path.split(path)
+    draft = os.path.join(directory, f".{name[:56]}.{os.urandom(6).hex()}.tmp")
+    try:
+        with open(draft, "x+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            yield file
+            file.flush()
+            if durable:
+                os.fsync(file.fileno())
+        if replaces:
+            os.replace(draft, path)
+        else:
+            with suppress(FileExistsError):
+                os.link(draft, path)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(draft)
+    if durable:
+        sync_directory(directory or ".")
 
 
 def memory_file(name: str) -> int:

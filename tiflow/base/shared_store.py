@@ -9,6 +9,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
+from tiflow.base.files import atomic_writer
 from tiflow.errors import InvalidArgument
 
 _NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
@@ -60,11 +61,8 @@ def put(url: str, data: bytes) -> None:
     try:
         if "file" in files.protocol:
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            with suppress(FileNotFoundError):
-                os.unlink(f"{path}.tmp")
-            with open(f"{path}.tmp", "xb") as file:  # "wb" would wait if a task has put a named pipe there
+            with atomic_writer(path, mode=0o666, durable=False) as file:
                 file.write(data)
-            os.rename(f"{path}.tmp", path)
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # fsspec's backends raise errors of their own

@@ -21,6 +21,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.files import atomic_writer
 from tiflow.base.values import DEFAULT_ADDRESS, address_port
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_table
@@ -471,9 +472,8 @@ def _new_children(masters: int, executors: int, port_base: int | None) -> list[C
 
 
 def _write_json(target: Path, value: object) -> None:
-    draft = target.with_suffix(".json.new")
-    draft.write_text(json.dumps(value, indent=2) + "\n", encoding="utf-8")
-    draft.replace(target)
+    with atomic_writer(target, mode=0o666, durable=False) as file:
+        file.write(json.dumps(value, indent=2).encode() + b"\n")
 
 
 def _replace_used_ports(children: Sequence[Child]) -> None:

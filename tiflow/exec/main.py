@@ -20,6 +20,7 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from tiflow.base.files import atomic_writer
 from tiflow.base.ids import new_uid
 from tiflow.base.values import parse_address
 from tiflow.config.executor import ExecutorConfig, check_executor
@@ -162,13 +163,8 @@ def identity(data_dir: str) -> str:
 
 def _create_identity(path: Path) -> str:
     uid = new_uid(SystemRandom())
-    draft = path.with_suffix(".tmp")
-    with open(draft, "wb") as file:
-        os.fchmod(file.fileno(), 0o600)
+    with atomic_writer(path) as file:
         file.write(msgspec.json.encode(_Saved(uid, DATA_MAGIC)))
-        file.flush()
-        os.fsync(file.fileno())
-    draft.rename(path)
     return uid
 
 

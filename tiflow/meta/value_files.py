@@ -8,6 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from tiflow.base.files import atomic_writer
 from tiflow.base.files import sync_directory
 
 DIRECTORY: Final = "checkpoints"
@@ -47,16 +48,8 @@ class ValueFiles:
         """Write a file atomically and durably. Several threads may write the same one."""
         if shutil.disk_usage(self._directory).free < self._reserve_bytes + len(value):
             raise OSError(errno.ENOSPC, f"{self._directory}: less than {self._reserve_bytes:,} bytes would be free")
-        temporary = self._directory / f"{os.urandom(8).hex()}.tmp"
-        try:
-            with temporary.open("wb") as file:
-                file.write(value)
-                file.flush()
-                os.fdatasync(file.fileno())
-            temporary.rename(self._directory / name)
-        finally:
-            temporary.unlink(missing_ok=True)
-        sync_directory(self._directory)
+        with atomic_writer(self._directory / name) as file:
+            file.write(value)
 
     def read(self, name: str) -> bytes | None:
         """Return a value; None if its file is missing or damaged."""

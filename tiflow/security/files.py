@@ -4,6 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from tiflow.base.files import atomic_writer
 from tiflow.base.files import sync_directory
 
 
@@ -16,17 +17,8 @@ def write_file(path: Path, data: bytes, *, mode: int = 0o600, replaces: bool = T
     for parent in reversed(path.parents):
         if not parent.exists():
             parent.mkdir(0o700, exist_ok=True)
-    draft = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
-    try:
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        with suppress(FileExistsError):
-            (os.replace if replaces else os.link)(draft, path)
-    finally:
-        draft.unlink(missing_ok=True)
-    sync_directory(path.parent)
+    with atomic_writer(path, mode=mode, replaces=replaces) as file:
+        file.write(data)
 
 
 def write_output(path: Path, data: bytes) -> None:

@@ -1,7 +1,15 @@
 """The stores of blobs: data that is too large for the Raft log, named by its SHA-256.
 
-Each executor and each master has a store, and is called its *holder*. A client writes a blob to one holder, and the
-leader (`master.blobs`) lets a holder on another machine copy it. Executors fetch what their tasks need from holders.
-Holders report what they have, and remove what the leader names. Nothing of this is replicated: a new leader learns it
-from the holders, the clients and the specs of the jobs.
+Each executor and each master has a store, and is called the *holder* of its blobs. A client writes a blob to one
+holder, and the leader (`tiflow.master.blobs`) lets a holder on another machine copy the blob. Executors fetch the
+blobs that their tasks need from other holders, directly or through a master.
+
+Holders report which blobs they have, and remove the blobs that the leader names. None of this is in the Raft log. A
+new leader learns it from the holders, from the clients and from the specs of the jobs.
+
+The modules, from the network down to the disk:
+
+- `holder` serves requests, copies blobs from other holders, and reports to the leader.
+- `local` tracks in the event loop which blobs are complete and which are still arriving.
+- `files` reads and writes the files, and checks their digests. Its methods block, so they run in threads.
 """

@@ -103,18 +103,16 @@ def ask(job_id: str, path: str) -> int:
 
 def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:
     """Write a file completely, or not at all."""
+    from tiflow.base.files import atomic_writer
     from tiflow.security.files import is_special
 
-    draft = path.with_name(f".{path.name}.part")
     try:
         if is_special(path):  # the task chose this name, so a link is not followed
             raise FailedPrecondition(f"{path}: is not a regular file; remove it, or use another directory")
         path.parent.mkdir(parents=True, exist_ok=True)
-        draft.unlink(missing_ok=True)
-        with open(draft, "xb") as file:
+        with atomic_writer(path, mode=0o666, durable=False) as file:
             for part in parts:
                 file.write(part)
                 advance(len(part))
-        draft.replace(path)
     except OSError as error:
         raise FailedPrecondition(f"{path}: cannot be written: {error.strerror}") from None

@@ -25,6 +25,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
+from tiflow.base.files import atomic_writer
 from tiflow.base.files import sync_directory
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.archive.rows import record_of
@@ -64,16 +65,8 @@ def save(parts: Iterable[bytes], path: Path) -> Backup:
     """Write a streamed backup to a new file, which only its owner can read. Raises AlreadyExists, OSError."""
     if os.path.lexists(path):
         raise AlreadyExists(f"{path} already exists; use another file")
-    with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as directory:
-        draft = Path(directory, "draft")
-        draft.touch(0o600)
-        with draft.open("r+b") as file:
-            made = _write(parts, file)
-            file.flush()
-            os.fsync(file.fileno())
-        draft.rename(path)
-    sync_directory(path.parent)
-    return made
+    with atomic_writer(path) as file:
+        return _write(parts, file)
 
 
 def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:

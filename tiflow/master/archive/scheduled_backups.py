@@ -58,8 +58,9 @@ class Destination:
         path = f"{self.path}/tiflow-{cluster_id}-{datetime.fromtimestamp(at_ms // 1_000, UTC):{_TIME}}.backup"
         if self.is_local:
             os.makedirs(self.path, 0o700, exist_ok=True)
-            for incomplete in Path(self.path).glob(f".tiflow-{cluster_id}-*"):
-                shutil.rmtree(incomplete, ignore_errors=True)
+            for incomplete in Path(self.path).glob(f".tiflow-{cluster_id}-*.tmp"):  # drafts of `atomic_writer`
+                with suppress(OSError):
+                    incomplete.unlink()
             backup_file.save(_within_space(parts, self.path), Path(path))
             return path
         shutil.rmtree(scratch, ignore_errors=True)

@@ -308,7 +308,10 @@ def initial_records(term: int, index: int, last_term: int) -> list[Op]:
 
 
 def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
-    """Replace the contents of `path`. After a crash, it has the old or the new ones, with `fsync` the new ones."""
+    """Replace the contents of `path`. After a crash, it has the old or the new ones, with `fsync` the new ones.
+
+    Unlike `tiflow.base.files.atomic_writer`, this function also runs on the simulator's disk, and its draft has a
+    fixed name, which recovery relies on."""
     temporary = path.with_suffix(".tmp")
     temporary.unlink(missing_ok=True)  # an existing file would keep its mode
     # only for the owner: a backup contains the environment variables of all jobs
