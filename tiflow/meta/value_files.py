@@ -8,8 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from tiflow.base.files import atomic_writer
-from tiflow.base.files import sync_directory
+from tiflow.base.files import atomic_writer, sync_directory
 
 DIRECTORY: Final = "checkpoints"
 is_name = re.compile(r"[0-9a-f]{12}-[0-9a-f]{12}-[0-9a-f]{64}").fullmatch

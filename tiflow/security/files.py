@@ -1,11 +1,9 @@
 """Files that only their owner may read."""
 
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from tiflow.base.files import atomic_writer
-from tiflow.base.files import sync_directory
 
 
 def config_dir() -> Path:

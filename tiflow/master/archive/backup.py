@@ -11,7 +11,6 @@ The leader streams the parts of `raft.backup`, and then the other members, each 
 """
 
 import os
-import tempfile
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -26,7 +25,6 @@ from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.base.files import atomic_writer
-from tiflow.base.files import sync_directory
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.archive.rows import record_of
 from tiflow.meta.archive_file import ArchiveFile, Page
