@@ -165,7 +165,8 @@ def test_a_job_can_be_canceled_while_it_is_paused_or_waits_for_a_retry(cluster):
     assert cluster.status(pausing) is JobState.CANCELED
     for job in (paused, pausing, waiting):
         cluster.apply(DeleteJob(job.id))
-        assert submit(cluster, id=job.id).uid > job.uid, "its id can be used again"
+        again = cluster.apply(SubmitJob(job.spec, f"another token of {job.id}", cluster.now_ms))
+        assert again.uid > job.uid, "its id can be used again"
 
 
 # Retries.

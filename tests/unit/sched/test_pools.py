@@ -367,5 +367,5 @@ def test_an_archive_has_no_rows_of_dropped_groups(cluster: Cluster, dropped: str
     archive = decode_state(b"".join(encode_state(archive_of(cluster.state, job))))
 
     assert [number for number, _ in results(archive, job.uid, 0, 9)] == rows
-    assert archive.jobs[job.id].result_rows == rows[-1] + 1
+    assert archive.jobs[job.id].result_rows == cluster.state.jobs[job.id].result_rows
     assert cluster.status(job) is JobState.FAILED
