@@ -9,6 +9,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
+from tiflow.base.files import atomic_writer
 from tiflow.errors import InvalidArgument
 
 _NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
@@ -34,7 +35,7 @@ def check_url(url: str, key: str) -> None:
 
 
 def is_directory(name: str) -> bool:
-    """Whether a cluster can have its results in this directory of a store. Older releases use the top: ""."""
+    """Whether a cluster can have its results in this directory of a store. "" is the top of the store."""
     return re.fullmatch(r"(cluster-[0-9a-f]{1,32})?", name) is not None
 
 
@@ -60,11 +61,8 @@ def put(url: str, data: bytes) -> None:
     try:
         if "file" in files.protocol:
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            with suppress(FileNotFoundError):
-                os.unlink(f"{path}.tmp")
-            with open(f"{path}.tmp", "xb") as file:  # "wb" would wait if a task has put a named pipe there
+            with atomic_writer(path, mode=0o666, durable=False) as file:
                 file.write(data)
-            os.rename(f"{path}.tmp", path)
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # fsspec's backends raise errors of their own

@@ -177,8 +177,8 @@ def test_a_schedule_deletes_a_run_that_has_expired():
     for id in "abc":
         uids.append(cluster.apply(commands.TriggerSchedule("s", id, id, cluster.now_ms)).uid)
         cluster.apply(commands.CancelJob(id))
-        prune_all(cluster)
         if id == "a":
+            prune_all(cluster)
             cluster.apply(commands.ExpireArchived(0, cluster.state.schedules["s"].archived_runs))
 
     assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"Canceled": 2}, uids[:1])

@@ -51,7 +51,7 @@ def add_archive_changes(draft: Draft) -> None:
         _drop_checkpoints(draft, archived.uid)
         draft.archived.append(ArchiveChange(archived.uid, deleted=True))
     for uid, events in draft.events.items():
-        if len(events.events) > state.limits.events_max * 3 // 4:
+        if events is not None and len(events.events) > state.limits.events_max * 3 // 4:
             draft.events[uid] = _archive_old_events(draft, events)
     for job in draft.deleted_jobs:
         set_archived_run(draft, job.uid, None)
