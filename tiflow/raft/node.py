@@ -110,7 +110,9 @@ class RaftNode(Driver):
 
     def _leader_silent_s(self) -> float | None:
         heard_at = self._core.leader_heard_at
-        return 0.0 if self._core.state == LEADER else None if heard_at is None else now_s() - heard_at
+        if self._core.state == LEADER:
+            return 0.0
+        return None if heard_at is None else now_s() - heard_at
 
     @property
     def election_timeout_s(self) -> float:

@@ -71,7 +71,9 @@ class Store:
     def offset(self, key: Key) -> int:
         """Return how many bytes of a blob are here."""
         arrival = self._arrivals.get(key)
-        return key.blob.size_bytes if key in self.blobs else arrival.file.offset if arrival else 0
+        if key in self.blobs:
+            return key.blob.size_bytes
+        return arrival.file.offset if arrival else 0
 
     def size_bytes(self) -> int:
         """Return the size of the complete blobs."""
@@ -243,7 +245,8 @@ class Store:
         for key, arrival in list(self._arrivals.items()):
             if arrival.is_idle_for(seconds) and key not in but:
                 async with self._lock(key.project):
-                    await self._discard([key] * arrival.is_idle_for(seconds))
+                    if arrival.is_idle_for(seconds):  # data may have arrived during the wait for the lock
+                        await self._discard([key])
 
     async def _discard(self, keys: list[Key]) -> None:
         """Remove incomplete blobs, and those that a failed write has completed."""

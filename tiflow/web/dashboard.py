@@ -33,7 +33,9 @@ def dashboard_routes(master: MasterApi, cluster_name: str) -> list[Route]:
     async def serve(request: Request) -> Response:
         if not files:
             files.update(await master.compute(lambda: _read(cluster_name), None))
-        if (file := files.get(name := request.path_params.get("name", "index.html"))) is None:
+        name = request.path_params.get("name", "index.html")
+        file = files.get(name)
+        if file is None:
             return error_response(NotFound(f"file {name[:200]} not found; reload the page"))
         headers = {"etag": file.tag, "cache-control": "no-cache", "vary": "accept-encoding"}
         if file.tag in request.headers.get("if-none-match", ""):

@@ -211,12 +211,19 @@ async def list_tasks(call: Call) -> Tasks:
         raise InvalidArgument(f"start = {query.start}: needs a group, one of {', '.join(list(totals)[:20])}")
     if not names:
         return Tasks([], "")
-    limit, start = PAGE_SIZE_MAX if query.executor else query.size, start if names[0] == group else 0
+    limit = PAGE_SIZE_MAX if query.executor else query.size
+    if names[0] != group:
+        start = 0
     read = await call.ask(api.ListTasks(id, names[0], start, limit, states=tuple(set(query.state))))
     found = [one for one in read if query.executor in ("", one.executor)]
     stop = read[-1].index + 1 if len(read) == limit else totals[names[0]]
     stop = found[query.size].index if len(found) > query.size else stop
-    position = (names[0], stop) if stop < totals[names[0]] else (names[1], 0) if names[1:] else None
+    if stop < totals[names[0]]:
+        position = (names[0], stop)
+    elif len(names) > 1:
+        position = (names[1], 0)
+    else:
+        position = None
     return Tasks(found[: query.size], call.page_token(position) if position else "")
 
 

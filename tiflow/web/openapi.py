@@ -78,15 +78,24 @@ def _spell_out_arrays(node: object) -> None:
 
 
 def bodies(route: RestRoute) -> tuple[Any, ...]:
-    return route.body if isinstance(route.body, tuple) else (route.body,) if route.body else ()
+    if isinstance(route.body, tuple):
+        return route.body
+    return (route.body,) if route.body else ()
 
 
 def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any]) -> dict[str, Any]:
     names = re.findall(r"{(\w+)}", route.path)
     parameters = [{"name": name, "in": "path", "required": True, "schema": _NAME} for name in names]
     parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]
-    errors = [400, 401, 403, 429, 500, 503, *route.errors, *[404] * len(names)]
-    errors += [413, 415, 504] * (route.method != "GET")
+    errors = [400, 401, 403, 429, 500, 503, *route.errors]
+    if names:
+        errors.append(404)
+    if route.takes_key:
+        parameters.append(_KEY)
+    if route.method == "GET":
+        parameters.append(_CONSISTENCY)
+    else:
+        errors += [413, 415, 504]
     answers = ({200: route.answer} if route.answer else {}) | dict.fromkeys(sorted(errors), Error)
     if 416 in errors:  # it takes the header Range
         answers[206] = route.answer
@@ -95,7 +104,7 @@ def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any
         "summary": route.summary,
         "tags": [route.path.partition("/")[0]],
         "x-role": route.role,
-        "parameters": [*parameters, *[_KEY] * route.takes_key, *[_CONSISTENCY] * (route.method == "GET")],
+        "parameters": parameters,
         "responses": {
             str(status): {"description": HTTPStatus(status).phrase, **_answer(kind, schema_of)}
             for status, kind in answers.items()

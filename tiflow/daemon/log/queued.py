@@ -63,7 +63,9 @@ class QueuedStream(io.TextIOBase):
 
     def _report_dropped(self) -> None:
         if lines := self.dropped - self._reported:
-            notice = "\n" * self._torn + self._notice(lines) + "\n"
+            notice = self._notice(lines) + "\n"
+            if self._torn:
+                notice = "\n" + notice
             if not self._send(notice.encode()):
                 self._reported += lines
 

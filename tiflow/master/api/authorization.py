@@ -122,7 +122,8 @@ def _relayed_uid(request: api.ReadExecutor) -> int:
 
 async def find_job(context: Context, id: str, uid: int) -> Job:
     """Return a job by its uid or, if that is 0, by its id. Raises NotFound."""
-    if job := context.state.job_of(uid) if uid else context.state.jobs.get(id):
+    job = context.state.job_of(uid) if uid else context.state.jobs.get(id)
+    if job:
         return job
     state = await context.read()
     if id or not uid:

@@ -143,11 +143,15 @@ def _failures(job: JobInfo) -> str:
 
 
 def _data_problem(risk: Risk) -> Problem:
-    size, count = terminal.size(sum(key.blob.size_bytes for key in risk.keys)), len(risk.keys)
-    what = f"{size} in {count:,} blob{'s' * (count != 1)}"
-    text = "on no executor or master that is running" if risk.state == "lost" else "with too few copies"
-    jobs = ", ".join(risk.jobs)
-    return Problem("data", risk.project, risk.state, f"{what} {text}" + (f"; needed by {jobs}" if jobs else ""))
+    size = terminal.size(sum(key.blob.size_bytes for key in risk.keys))
+    blobs = "1 blob" if len(risk.keys) == 1 else f"{len(risk.keys):,} blobs"
+    if risk.state == "lost":
+        text = f"{size} in {blobs} on no executor or master that is running"
+    else:
+        text = f"{size} in {blobs} with too few copies"
+    if risk.jobs:
+        text += f"; needed by {', '.join(risk.jobs)}"
+    return Problem("data", risk.project, risk.state, text)
 
 
 async def _schedules(state: State, principal: Principal) -> list[Problem]:

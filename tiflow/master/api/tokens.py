@@ -90,6 +90,13 @@ class TokenService:
         has_expired = 0 < token.expires_at_ms <= self._proposer.wall_ms()
         # revoking the certificates of an executor also ends the join tokens for its name
         is_revoked = token.revoked_at_ms or f"{token.name}/{token.id}" in self._context.state.access.revoked_names
-        state = "revoked" if is_revoked else "used" if token.used_by else "expired" if has_expired else "valid"
+        if is_revoked:
+            state = "revoked"
+        elif token.used_by:
+            state = "used"
+        elif has_expired:
+            state = "expired"
+        else:
+            state = "valid"
         times = token.created_at_ms or None, token.expires_at_ms or None
         return TokenInfo(token.id, token.name, token.role, token.projects, state, token.by, *times)

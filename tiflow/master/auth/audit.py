@@ -119,12 +119,14 @@ class AuditLog:
     def _bounded(self, entry: QueuedLine) -> QueuedLine:
         """Return a new failure, or its summary, so that a flood cannot rotate the log away."""
         who, is_stranger = entry.principal, entry.principal is STRANGER
-        source = who.name, entry.peer * is_stranger
+        source = who.name, entry.peer if is_stranger else ""
         if is_stranger and self._failures["", "*"] >= FAILURES_MAX:
             return QueuedLine(STRANGER, "*", "*", entry.outcome)
         if self._failures[source] >= FAILURES_PER_CALLER_MAX:
             return QueuedLine(who, entry.peer, "*" if is_stranger else entry.method, entry.outcome, "*")
-        self._failures.update([source, *[("", "*")] * is_stranger])
+        self._failures[source] += 1
+        if is_stranger:
+            self._failures["", "*"] += 1
         return entry
 
     def _add(self, entry: QueuedLine) -> None:

@@ -136,9 +136,10 @@ class Authenticator:
 
     def end_invalid(self) -> None:
         for principal, streams in self._streams.items():
-            for scope in streams if self._refusal(principal) else ():
-                if not scope.expired():
-                    scope.reschedule(0)
+            if self._refusal(principal):
+                for scope in streams:
+                    if not scope.expired():
+                        scope.reschedule(0)
 
     def _by_task_token(self, text: str, placement: int, start: int, stop: int) -> Principal | None:
         state = self._machine.state

@@ -185,7 +185,9 @@ class Catalog:
                 keys.append(key)
                 lacks_bytes -= key.blob.size_bytes
                 self.remove_copy(holder, key)
-        for key in sorted(stock.keys, key=self._worth) if lacks_bytes > 0 else ():
+        if lacks_bytes <= 0:
+            return keys
+        for key in sorted(stock.keys, key=self._worth):
             if lacks_bytes <= 0 or len(keys) == BLOBS_PER_REQUEST:
                 break
             if not self.entries[key].is_needed or is_surplus(key):

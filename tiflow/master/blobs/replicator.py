@@ -108,10 +108,12 @@ class BlobReplicator:
                 places[uid] = Place(uid, session.machine, False, stock.size_bytes if stock else 0)
         for address in self.masters:
             stock, host = stocks.get(address), address_host(address)
-            guess = self._machine if address == self.masters[0] or is_loopback(host) else host
-            places[address] = Place(
-                address, stock.machine if stock else guess, True, stock.size_bytes if stock else 0
-            )
+            if stock:
+                places[address] = Place(address, stock.machine, True, stock.size_bytes)
+            elif address == self.masters[0] or is_loopback(host):
+                places[address] = Place(address, self._machine, True, 0)
+            else:
+                places[address] = Place(address, host, True, 0)  # a guess, until the master reports its machine
         return Places(places, live)
 
     def route(self, holder: str, ticket: Callable[[str], bytes] = lambda uid: b"") -> Route:
@@ -131,8 +133,9 @@ class BlobReplicator:
         if stock is None or stock.series != report.series:
             return Orders(is_known=False)
         stock.seen_s, stock.is_leaving = now_s, report.is_leaving
-        for key, spare_until_ms in report.added if len(stock.keys) < STOCK_MAX else ():
-            catalog.add_copy(holder, key, spare_until_ms, now_s)
+        if len(stock.keys) < STOCK_MAX:
+            for key, spare_until_ms in report.added:
+                catalog.add_copy(holder, key, spare_until_ms, now_s)
         for key in report.removed:
             catalog.remove_copy(holder, key)
         if report.added:
@@ -303,9 +306,10 @@ class BlobReplicator:
                 keys = _keys(project, all_groups(job.spec))
                 self._jobs[job.uid] = {*keys, *(Key(project, blob) for blob in outcomes.values())}
             (ended if job.ended_at_ms else used).update(self._jobs.get(job.uid, ()))
-            for group in state.groups_of(job) if job.spec.open and is_there else ():
-                if group.spec is not None and group.spec.attachments:
-                    (ended if group.ended else used).update(_keys(project, (group.spec,)))
+            if job.spec.open and is_there:
+                for group in state.groups_of(job):
+                    if group.spec is not None and group.spec.attachments:
+                        (ended if group.ended else used).update(_keys(project, (group.spec,)))
         return used, ended, {key for one in schedules for key in _keys(one.spec.project, all_groups(one.spec))}
 
     async def _limit_spare(self, spare: list[tuple[int, Key]]) -> None:

@@ -80,7 +80,8 @@ class ChangeReader:
             elif kind == "revision":
                 keys.append((self._machine.state.revision, kind, "", "", 0))
             elif kind != "job":
-                for table in ("jobs",) if kind == "jobs" else ("executors", "loads"):
+                tables = ("jobs",) if kind == "jobs" else ("executors", "loads")
+                for table in tables:
                     changed = islice(self.changes.since(after, table), EVENTS_MAX + 1)
                     keys += [(revision, table, id, "", 0) for id, revision in changed]
             elif "jobs" not in topics and (revision := self.changes.of_job(after, name)):
@@ -140,7 +141,9 @@ class ChangeReader:
         if self._cache_bytes > CACHE_BYTES_MAX:
             self._cache, self._cache_bytes = {}, 0
         job = state.jobs.get(id)
-        project = None if kind not in ("jobs", "grid") else job.spec.project if job else ""
+        project = None
+        if kind in ("jobs", "grid"):
+            project = job.spec.project if job else ""
         event = self._cache[key] = project, json.encode(_event(state, key, job))
         self._cache_bytes += len(event[1]) + 350  # with its key
         return event

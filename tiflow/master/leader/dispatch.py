@@ -170,7 +170,9 @@ class Dispatcher:
         state, interrupted = self._machine.state, set()
         for uid in state.framework:
             job = state.jobs[state.job_ids[uid]]
-            for placement in state.placements_of(uid) if job.paused or job.outdated_below else ():
+            if not (job.paused or job.outdated_below):
+                continue
+            for placement in state.placements_of(uid):
                 if not (reason := interruption(job, placement)):
                     continue
                 interrupted.add(placement.id)

@@ -279,7 +279,11 @@ def _last_end(member: WorkerTask, reported: _Reported) -> str:
     attempt, how = reported.ended
     if attempt == member.attempt - 1:
         return how
-    return LOST if member.losses else FAILED if member.failures else HANDED_BACK
+    if member.losses:
+        return LOST
+    if member.failures:
+        return FAILED
+    return HANDED_BACK
 
 
 _ENDS = {"failed": FAILED, "released": HANDED_BACK, "canceled": HANDED_BACK}

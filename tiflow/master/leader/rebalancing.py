@@ -54,10 +54,11 @@ class Rebalancing:
         members, targets = members_per_executor(state), self._placer.targets()
         for uid in list(state.framework):
             job = state.job_of(uid)
-            for found in search_worker_to_move(state, job, targets, arrivals, members) if job else ():
-                if found is not None:
-                    return found
-                await asyncio.sleep(0)
+            if job:
+                for found in search_worker_to_move(state, job, targets, arrivals, members):
+                    if found is not None:
+                        return found
+                    await asyncio.sleep(0)
             await asyncio.sleep(0)
         return None
 

@@ -85,7 +85,12 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
         used = min(state.active(uid), executor.slots)  # the other tasks are in its backlog
         slots["used"] += used
         if used < executor.slots:
-            rest = "drained" if name != "alive" else "free" if session and session.takes_tasks else "unavailable"
+            if name != "alive":
+                rest = "drained"
+            elif session and session.takes_tasks:
+                rest = "free"
+            else:
+                rest = "unavailable"
             slots[rest] += executor.slots - used
     return executors, slots
 

@@ -149,10 +149,13 @@ def preparations(sessions: Iterable[Session], job_uid: int) -> list[str]:
     for session in sessions:
         if job_uid in session.preparing:
             names.setdefault(session.preparing[job_uid], []).append(session.name)
-    return [
-        f"executor {min(some)} {activity}" + f" (and {len(some) - 1} more)" * (len(some) > 1)
-        for activity, some in islice(names.items(), 3)
-    ]
+    lines = []
+    for activity, executors in islice(names.items(), 3):
+        line = f"executor {min(executors)} {activity}"
+        if len(executors) > 1:
+            line += f" (and {len(executors) - 1} more)"
+        lines.append(line)
+    return lines
 
 
 def revoked_tasks(placement: Placement) -> pb.RevokedTasks:

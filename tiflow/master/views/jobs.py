@@ -182,12 +182,20 @@ def open_steps(state: State, job: Job, steps: Iterable[Step]) -> dict[int, tuple
     found: dict[int, tuple[str, int]] = {}
     tasks: dict[str, list[Tasks]] = {}  #: by group
     for step in (one for one in steps if one.outcome is None):
-        status, attempt = "canceled" if job.closed else "running" if step.child_uid else "waiting", step.attempt
+        if job.closed:
+            status = "canceled"
+        elif step.child_uid:
+            status = "running"
+        else:
+            status = "waiting"
+        attempt = step.attempt
         if group := state.groups.get((job.uid, step.group)):
             if group.name not in tasks:
                 tasks[group.name] = list(task_states(state, group, 0, group.count))
             task = tasks[group.name][step.index]
-            status, attempt = "running" if task.executor else status, task.attempt or attempt
+            attempt = task.attempt or attempt
+            if task.executor:
+                status = "running"
         found[step.spec.number] = status, attempt
     return found
 

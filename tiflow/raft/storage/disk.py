@@ -59,7 +59,11 @@ class DiskGuard:
         stat = os.statvfs(self._directory)
         free_bytes = stat.f_bavail * stat.f_frsize
         needed_bytes = self._reserve_bytes * (_RECOVERY_FACTOR if self.space.short else 1)
-        state: Literal["ok", "low", "full"] = "full" if full else "low" if free_bytes < needed_bytes else "ok"
+        state: Literal["ok", "low", "full"] = "ok"
+        if full:
+            state = "full"
+        elif free_bytes < needed_bytes:
+            state = "low"
         self.space = DiskSpace(state=state, free_bytes=free_bytes, reserve_bytes=self._reserve_bytes)
 
 
