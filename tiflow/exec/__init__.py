@@ -1,6 +1,22 @@
-"""The executor: an agent that keeps a session with the leader, a guardian that forks and kills, and workers.
+"""The executor, which runs the tasks that the leader assigns to its machine. It consists of several processes.
 
-This package must not import gRPC, which starts threads: the guardian and the worker processes fork.
+The agent process talks to the masters and decides what runs. `main.py` starts it, `executor.py` builds its parts,
+and `context.py` holds the components that they share. The guardian process (`guardian/`) forks every task, and kills
+all tasks when the executor's lease expires, even if the agent hangs. Its children are commands, and the Python
+processes whose code is in `worker/`.
+
+An assignment takes this way:
+
+1. `net/session.py` receives it from the leader, and calls `Runner.assign` in `run/runner.py`.
+2. `prepare/` fetches its files and builds its environment, if it needs any.
+3. The state machine in `agent/` splits it into batches, and returns a `Run` action when a slot is free.
+4. `Runner.perform` gives the batch to the driver for its kind of work, also in `run/`.
+5. The driver takes a box, and asks the guardian for a process (`boxes/`). The child enters its sandbox (`sandbox/`).
+6. When a task ends, the driver moves its results to the data directory (`data/`) and tells the state machine. The
+   report is written to the journal (`reports/`), and the session sends it to the leader.
+
+`linux/` wraps the operating system for all of these. The guardian and the worker processes fork, so their code
+(`guardian/`, and the packages that it imports) must not import gRPC, which starts threads.
 """
 
 MEMBER_FD_VARIABLE = "TIFLOW_MEMBER_FD"  #: environment variable: descriptor of a member's socket to the agent

@@ -19,7 +19,7 @@ LOCAL = re.compile(
 FILES_MAX = 1_000
 FILES_BYTES_MAX = 16 << 20
 CHARS_MAX = 4_096  #: of a requirement or a path
-BUILDING = "builds the environment"  #: what an executor does; see `exec.preparing.doing`
+BUILDING = "builds the environment"  #: what an executor does; see `exec.prepare.step.doing`
 _DESCRIBED_CHARS_MAX = 120
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import tiflow
 from tiflow.errors import NotFound
-from tiflow.exec.sandbox.policy import Kernel, Wish, decide
+from tiflow.exec.sandbox.policy import Kernel, Requirements, decide
 
 
 def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
@@ -41,10 +41,10 @@ def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
 
 
 def test_landlock_is_the_second_choice_if_it_would_forbid_new_files_beside_the_data_directory():
-    kernel, wish = Kernel(landlock=6, seccomp=True, mounts=True), Wish("basic", hidden=("/data/tiflow",))
+    kernel, wanted = Kernel(landlock=6, seccomp=True, mounts=True), Requirements("basic", hidden=("/data/tiflow",))
 
-    assert not decide(wish, kernel).mounts
-    assert decide(wish._replace(writes_beside=True), kernel).mounts
+    assert not decide(wanted, kernel).mounts
+    assert decide(wanted._replace(writes_beside=True), kernel).mounts
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -23,8 +23,8 @@ def fail(text):
     raise ValueError(text)
 
 def point_to(location):
-    from tiflow.exec.data.results import Keeper, KeptResult
-    Keeper.keep = lambda *_: KeptResult(*location)
+    from tiflow.exec.data.results import ResultWriter, KeptResult
+    ResultWriter.write = lambda *_: KeptResult(*location)
     return bytes(1_000)
 """
 

@@ -7,7 +7,7 @@ from msgspec import msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.attempts import AttemptStore
-from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.data.logs import LastLine
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, GroupSpec
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from tiflow.exec.data.results import Keeper
+from tiflow.exec.data.results import ResultWriter
 from tiflow.exec.worker import member_protocol
 from tiflow.exec.worker.member import _Process
 from tiflow.framework.port import STATUS_BYTES_MAX, About, Envelope, WorkerRow
@@ -41,7 +41,7 @@ async def test_a_job_master_starts_with_the_rows_of_all_its_workers():
         WorkerRow(f"w/{number}", "worker", "running", 1, status=b"x" * STATUS_BYTES_MAX) for number in range(1_500)
     )
     about = About("j", 1, "t", "", "", 2, b"")
-    begin = member_protocol.Begin(about, "master", 0, "", Keeper("/d", 1), rows)
+    begin = member_protocol.Begin(about, "master", 0, "", ResultWriter("/d", 1), rows)
 
     process: Any = _Process()
     for note in member_protocol.in_frames(begin):

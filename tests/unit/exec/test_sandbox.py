@@ -3,10 +3,10 @@
 import pytest
 
 from tests.unit.exec.fake_leader import command, python
-from tiflow.exec.sandbox.policy import Kernel, Policy, Wish, decide
+from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide
 
 DATA, KEYS_AT_HOME = "/var/lib/tiflow", "/home/u/.config/tiflow"
-BASIC = Wish("basic", hidden=(DATA,), busy=("/tmp", "/etc", "/home/u"), needed=("/usr", "/tmp", "/home/u"))
+BASIC = Requirements("basic", hidden=(DATA,), busy=("/tmp", "/etc", "/home/u"), needed=("/usr", "/tmp", "/home/u"))
 AT_HOME = BASIC._replace(hidden=(DATA, KEYS_AT_HOME))
 USER = BASIC._replace(level="user", has_own_uids=True)
 STRICT = USER._replace(level="strict", network="none")
@@ -22,9 +22,9 @@ def means(policy: Policy) -> str:
 
 
 @pytest.mark.parametrize(
-    ("wish", "kernel", "label", "used"),
+    ("wanted", "kernel", "label", "used"),
     [
-        (Wish("off", hidden=(DATA,)), ROOT, "off", ""),
+        (Requirements("off", hidden=(DATA,)), ROOT, "off", ""),
         (BASIC, ROOT, "basic", "landlock mounts"),
         (BASIC, ORDINARY, "basic", "landlock"),
         (AT_HOME, ORDINARY, "basic", "landlock mounts in_user_namespace"),
@@ -44,9 +44,9 @@ def means(policy: Policy) -> str:
     ],
 )
 def test_the_cheapest_means_are_used_and_the_label_names_what_is_missing(
-    wish: Wish, kernel: Kernel, label: str, used: str
+    wanted: Requirements, kernel: Kernel, label: str, used: str
 ):
-    policy = decide(wish, kernel)
+    policy = decide(wanted, kernel)
 
     assert (policy.label, means(policy)) == (label, used)
 

@@ -72,7 +72,7 @@ class _Batch(Struct):
 class Agent:
     def __init__(self, slots: int) -> None:
         self.outbox = Outbox()
-        self.ended: list[EndedAttempt] = []  #: for `exec.attempts`; the caller empties it
+        self.ended: list[EndedAttempt] = []  #: for `exec.data.attempts`; the caller empties it
         self.lease_until = float("-inf")  #: end of the lease; no task runs after it
         self.lapsed = False  #: whether the incarnation is over, so that the executor must register again
         self.draining = False

@@ -14,7 +14,7 @@ from tiflow.config.executor import TASK_UIDS, ExecutorConfig, parse_uids
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.task_user import TaskUser
-from tiflow.exec.sandbox.policy import Kernel, Policy, Wish, decide, measure
+from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, measure
 from tiflow.security.files import config_dir
 
 DEFAULT_USER = "nobody"  #: lends its group to tasks with their own uids
@@ -75,9 +75,11 @@ def set_up(
     security, user_settings = config.security, str(config_dir())
     # without TLS, the processes of a user recognize each other by a key in that directory
     has_local_key = not (security.insecure or security.cert_path or config.joins)
-    keys = (security.key_path, security.token_file, user_settings * has_local_key)
+    keys: tuple[str, ...] = (security.key_path, security.token_file)
+    if has_local_key:
+        keys += (user_settings,)
     hidden = _real(data_dir, *_in_reach(keys, user), *config.sandbox.hide)
-    wish = Wish(
+    wanted = Requirements(
         level,
         hidden=hidden,
         settings=_real(*_in_reach((config_path, config.log.file, user_settings), user)),
@@ -87,7 +89,7 @@ def set_up(
         network=config.sandbox.network,
         writes_beside=bool(_writable_parents(hidden)),
     )
-    policy = decide(wish, kernel)
+    policy = decide(wanted, kernel)
     if policy.has_own_tmp and f"{(store := config.results.store)}/".startswith("file:///tmp/"):
         raise FailedPrecondition(
             f"results.store = {store}: at level {level}, each task has its own /tmp; use another directory"

@@ -166,16 +166,23 @@ class Boxes:
     def _next_uid(self) -> int:
         for _ in self.uids:
             self._turn += 1
-            if (uid := self.uids[self._turn % len(self.uids)]) not in self._used_uids:
+            uid = self.uids[self._turn % len(self.uids)]
+            if uid not in self._used_uids:
                 break
         self._used_uids.add(uid)
         return uid
 
     def _temporary(self, path: str) -> dict[str, str]:
         directory = "/tmp" if self._policy.mounts else layout.tmp_dir(path)
-        names = ["TMPDIR"] * self._policy.has_tmp + ["HOME"] * (len(self.uids) > 1)
-        own = {"TIFLOW_OWN_TMP": "1"} if self._policy.has_own_tmp else {}
-        return {name: directory for name in names if name not in self._fixed} | own
+        names = []
+        if self._policy.has_tmp:
+            names.append("TMPDIR")
+        if len(self.uids) > 1:
+            names.append("HOME")
+        variables = {name: directory for name in names if name not in self._fixed}
+        if self._policy.has_own_tmp:
+            variables["TIFLOW_OWN_TMP"] = "1"
+        return variables
 
     def _publish_ca(self) -> dict[str, str]:
         """Copy the certificate, again when it has changed: it often lies beside a key, which tasks cannot reach."""
@@ -183,7 +190,8 @@ class Boxes:
             return {}
         copy = f"{layout.public_dir(self._data_dir)}/ca.pem"
         with suppress(OSError):
-            if (current := Path(self._ca_path).read_bytes()) != self._ca:
+            current = Path(self._ca_path).read_bytes()
+            if current != self._ca:
                 write_file(Path(copy), current, mode=0o644)
                 os.chmod(copy, 0o644)  # whatever the umask
                 self._ca = current
@@ -193,7 +201,8 @@ class Boxes:
 def clear(path: str) -> None:
     """Remove a box or a part of it, as far as possible. Its processes must have ended."""
     with suppress(OSError):
-        if (owner := os.lstat(path).st_uid) != os.geteuid():
+        owner = os.lstat(path).st_uid
+        if owner != os.geteuid():
             with task_user.file_access(owner):
                 remove_tree(path)
             os.rmdir(path)  # the task cannot, and `remove_tree` cannot if it must not list it

@@ -1,0 +1,19 @@
+"""The executor's data directory. The agent process uses all modules; children of the guardian use those for files.
+
+A task can write only to its box. When the task has ended, the agent moves its large result and its output files to
+the directory of its job, where no task can reach them, and only then reports the task. `layout.py` lists all paths.
+
+    layout          the paths in the data directory
+    unpacking       in a child: copies the files of a job into the directory of a task
+    results         in the process that has a result: writes it to the box or the shared store if it is large
+    outputs         in a child: selects the output files of a task; in the agent: opens stored files for readers
+    persist         moves results and output files out of a box
+    logs            stdout and stderr of tasks, limited in size, and readable while they are written
+    recent_output   the newest output of pool calls, in memory
+    attempts        times and outcomes of ended attempts, in SQLite
+    disk            prunes logs, and reports a full disk
+    lineage         sets aside the data of jobs that belong to another cluster, or to another history of this cluster
+    location        tells a restart of an executor from the start of a copy of its directory
+
+Tasks control the content of their boxes, so the code that reads a box expects links, pipes and concurrent changes.
+"""

@@ -10,7 +10,7 @@
     work/<box>/                                          all that one process of a task can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
-    work/<box>/result.…, files.…                         what it has made, until it is moved; see `keeping`
+    work/<box>/result.…, files.…                         what it has made, until it is moved; see `persist`
     work/<box>.batch                                     see `salvage`
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/blobs/…                                       see `store.files`

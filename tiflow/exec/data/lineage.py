@@ -31,7 +31,7 @@ class _Record(Struct):
     lineages: dict[str, Lineage]  #: by the id of each cluster that this executor has joined
 
 
-class Histories:
+class LineageStore:
     """Methods block, and raise OSError and FailedPrecondition."""
 
     def __init__(self, data_dir: str) -> None:
@@ -79,7 +79,8 @@ class Histories:
         owners: dict[int, str] = {}
         for directory in self._directories():
             for uid in logs.job_uids(directory):
-                if (owner := _owner(old, uid)) != _owner(new, uid):
+                owner = _owner(old, uid)
+                if owner != _owner(new, uid):
                     _rename(directory, str(uid), f"{uid}.{owner}")
                     owners[uid] = owner
             sync_directory(directory)

@@ -12,6 +12,7 @@ Standard library only: worker processes import this.
 
 import contextlib
 import os
+import re
 import struct
 import sys
 import time
@@ -26,6 +27,9 @@ _STAMP = struct.Struct("<QQ")
 _STAMP_S_MIN = 1.0  #: minimum interval between two time stamps of a log
 _STAMP_AGES = 1_000  #: the interval grows to the age of the log divided by this number, which limits the stamps
 _BLOCK_BYTES = 64 << 10
+TAIL_BYTES = 4_096  #: the end of stderr in which `LastLine` looks
+LINE_CHARS_MAX = 200
+_COLORS = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
 def log_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, stream: str) -> str:
@@ -213,7 +217,8 @@ class LogReader:
         at_ms = 0
         with contextlib.suppress(FileNotFoundError, IndexError):
             at_ms = max(0, os.stat(self._segments()[-1][1]).st_mtime_ns // 1_000_000)
-        if stamps := self._stamps():  # without any, all output was written within one interval
+        stamps = self._stamps()
+        if stamps:  # without any, all output was written within one interval
             at_ms = 0
         parts, start = [], self._read_from
         for stamp_ms, offset in stamps:
@@ -308,3 +313,19 @@ def _names(directory: str) -> list[str]:
         return os.listdir(directory)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # a task may have changed it
         return []
+
+
+class LastLine:
+    """The last line of a task's stderr, which usually says why the task has failed."""
+
+    def __init__(self) -> None:
+        self._tail = b""
+
+    def write(self, data: bytes) -> None:
+        self._tail = (self._tail + data[-TAIL_BYTES:])[-TAIL_BYTES:]
+
+    def text(self) -> str:
+        """Return the last line that is not empty, shortened, without colors and control characters."""
+        lines = _COLORS.sub("", self._tail.decode(errors="replace")).strip().splitlines() or [""]
+        line = "".join(char if char.isprintable() else " " for char in lines[-1]).strip()
+        return line if len(line) <= LINE_CHARS_MAX else f"{line[: LINE_CHARS_MAX - 1]}…"

@@ -33,14 +33,13 @@ class ResultTooLarge(Exception):
     """The result exceeds `result-bytes-max`; a retry would not help."""
 
 
-class Keeper(Struct, frozen=True):
+class ResultWriter(Struct, frozen=True):
     box: str
     result_bytes_max: int
-    results_url: str = (
-        ""  #: URL of the shared store; "": large results are stored in the box, from which the agent moves them
-    )
+    #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
+    results_url: str = ""
 
-    def keep(self, job_uid: int, group: str, index: int, attempt: int, data: bytes) -> Result:
+    def write(self, job_uid: int, group: str, index: int, attempt: int, data: bytes) -> Result:
         """Store an encoded result, if it is large. Return the result itself, or a reference to it.
 
         Raises:

@@ -220,7 +220,8 @@ def _is_protected(blob: str) -> bool:
 def _copy(source: int, entry: Entry, target: int, room: _Room | None = None) -> None:
     at, end = entry.offset, entry.offset + entry.size_bytes
     while at < end:
-        if not (data := os.pread(source, min(end - at, _CHUNK_BYTES), at)):
+        data = os.pread(source, min(end - at, _CHUNK_BYTES), at)
+        if not data:
             raise OSError(f"the content of {entry.name or 'stdin'} is incomplete")
         if room is not None:
             room.use(len(data))

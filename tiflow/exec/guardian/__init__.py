@@ -1,0 +1,19 @@
+"""The code of the guardian process, which forks all tasks and kills them when the executor's lease expires.
+
+An agent that hangs or is stopped cannot kill its tasks, and the leader would start them a second time elsewhere. So
+a separate small process with one thread enforces the lease. The guardian never waits for a child, and never extends
+the lease itself. Its parent, the reaper, kills the remaining tasks if agent and guardian die together.
+
+When the agent has died and all children are gone, the guardian becomes the reporter
+(`tiflow.exec.reports.reporter`), which tells the leader how the last tasks have ended.
+
+    main        forks the reaper, imports what worker processes need, and runs the loop
+    protocol    the requests of the agent, and the replies and events of the guardian
+    server      the loop: starts children, signals and reaps them, and watches the lease
+    program     in a new child: enters the box and executes a command
+    launchers   children that are forked in advance while commands follow each other quickly
+    helpers     in a new child: file work whose amount a job determines, such as matching its patterns
+
+The agent's side is `tiflow.exec.boxes.guardian_client`. Worker processes are forks of the guardian and can read its
+memory, so the guardian must never hold a secret.
+"""

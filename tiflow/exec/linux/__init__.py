@@ -1,0 +1,12 @@
+"""Wrappers of Linux features, for every process of an executor. They know nothing about jobs or the leader.
+
+    procs       signals, subreapers, resource limits, the process tree, and the clock of leases
+    cgroups     a cgroup for each child of the guardian, which limits and measures it
+    capacity    the processors, memory and threads that this machine or container offers
+    task_user   runs tasks as another user, and lets the agent access their files
+    trees       removes and opens files that a task may have made hostile
+    syscalls    system calls that Python lacks
+
+The reaper imports `procs` and `cgroups` and lives as long as the executor, so these modules use only the standard
+library.
+"""

@@ -34,7 +34,8 @@ def detect(root: str | Path = "/") -> Capacity:
     root = Path(root)
     cpu_milli = 1_000 * len(os.sched_getaffinity(0))
     for directory in _cgroups(root, "cpu"):
-        if (quota := _cpu_quota_milli(directory)) is not None:
+        quota = _cpu_quota_milli(directory)
+        if quota is not None:
             cpu_milli = min(cpu_milli, quota)
     memory_bytes = _memory_total(root)
     for directory in _cgroups(root, "memory"):
@@ -68,7 +69,9 @@ def threads_max(root: str | Path = "/") -> int:
     found = [_text(root / f"proc/sys/kernel/{name}") for name in ("pid_max", "threads-max")]
     found += [_text(directory / "pids.max") for directory in _cgroups(root, "pids")]
     soft, _ = resource.getrlimit(resource.RLIMIT_NPROC)
-    limits = [int(text) for text in found if text.isdigit()] + [soft] * (soft != resource.RLIM_INFINITY)
+    limits = [int(text) for text in found if text.isdigit()]
+    if soft != resource.RLIM_INFINITY:
+        limits.append(soft)
     return min(limits, default=PID_MAX)
 
 

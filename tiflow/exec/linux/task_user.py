@@ -76,7 +76,8 @@ def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> Ta
     user = TaskUser.named(name)
     if user.uid in (0, os.geteuid()):
         raise Unusable("must be neither root nor the user of the executor; create a user for tasks")
-    if missing := missing_capabilities():
+    missing = missing_capabilities()
+    if missing:
         raise Unusable(f"the executor lacks {', '.join(missing)}; grant them, or start it as root")
     if uids:
         _check_uids(uids, user)
@@ -106,10 +107,13 @@ def _check_uids(uids: range, user: TaskUser) -> None:
         raise Unusable(
             "is in the group of the executor, so tasks could read each other's files; remove it from there"
         )
-    taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids] + ["this executor"] * (os.geteuid() in uids)
+    taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids]
+    if os.geteuid() in uids:
+        taken.append("this executor")
     if taken:
         raise Unusable(f"task-uids has the uid of {taken[0]}; choose an unused range")
-    if groups := [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]:  # see `project_groups`
+    groups = [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]
+    if groups:  # see `project_groups`
         raise Unusable(f"task-uids has the gid of the group {groups[0]}; choose an unused range")
     for kind in ("uid", "gid"):
         mapped = [[*map(int, line.split())] for line in procs.read(f"/proc/self/{kind}_map").splitlines()]
@@ -168,7 +172,8 @@ def take(top: str, entries_max: float = math.inf) -> None:
             os.chmod(path, 0o700)
             with os.scandir(path) as entries:
                 for entry in entries:
-                    if (entries_max := entries_max - 1) < 0:
+                    entries_max = entries_max - 1
+                    if entries_max < 0:
                         raise OSError(errno.E2BIG, "there are too many")
                     pending.append(entry.path)
         elif stat.S_ISREG(status.st_mode) and status.st_nlink == 1:

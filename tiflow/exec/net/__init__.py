@@ -1,0 +1,18 @@
+"""The executor's connections. This code runs in the agent process.
+
+The executor opens one stream to the leader, its session. Assignments, revocations and lease grants arrive on that
+stream, and heartbeats and reports leave on it. If the stream breaks, tasks keep running while the session looks for
+the leader again, until the lease expires.
+
+The executor also has a gRPC port of its own. Masters and clients read large results, output files and logs there,
+and other executors fetch blobs and send messages to members.
+
+    session      finds the leader, renews the lease, passes the leader's messages to the runner, and sends reports
+    pace         the intervals and timeouts of a session
+    server       the gRPC service of the executor
+    gate         admits masters, and callers with a ticket from the leader, to that service
+    joining      obtains and renews the executor's certificate with a join token
+    monitoring   the optional HTTP server for health checks and metrics
+
+To follow an assignment, start at `Session._handle`.
+"""

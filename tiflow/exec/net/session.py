@@ -123,7 +123,8 @@ class Session:
         self._identity = identity
         self._journal = context.journal
         self._old_journal = journal.read(self._journal.path)  #: of a previous incarnation whose end was not reported
-        if (author := self._old_journal[0]) is not None and not _is_same_place(author, identity):
+        author = self._old_journal[0]
+        if author is not None and not _is_same_place(author, identity):
             self._old_journal = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
         self._job_data = JobData(context, runner.workers)

@@ -1,0 +1,16 @@
+"""Obtains what the tasks of an assignment need before they start. This code runs in the agent process.
+
+An assignment with attachments, files or packages is not ready when it arrives. It waits without a slot, while
+`Preparer` in `pipeline.py` runs these steps in order. Each step returns the assignment with what it has added:
+
+    blobs            fetches the attachments into the executor's blob store
+    task_files       lists the packs of files, and downloads the outputs of earlier groups (with `earlier_outputs`)
+    envs/            builds or finds the Python environment
+    project_groups   lets only the tasks of the same project read these directories
+
+The preparer then tells the state machine that the assignment is ready, or fails or releases its tasks. A preparation
+is canceled when its tasks are revoked. Assignments that need the same download or build share it.
+
+`step.py` has the rules for steps: which errors they raise, and how they tell users what they are doing. An
+unexpected exception in a step is logged and fails the tasks of that job; it does not stop the executor.
+"""

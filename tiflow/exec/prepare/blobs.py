@@ -82,7 +82,8 @@ class Blobs:
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """See `step.py`."""
-        if not (attachments := assignment.spec.attachments):
+        attachments = assignment.spec.attachments
+        if not attachments:
             return assignment
         keys = [Key(assignment.project, one.blob) for one in attachments]
         try:
@@ -99,7 +100,8 @@ class Blobs:
         """Get blobs of one project into the store. Each is fetched once, however many callers want it. Raises
         TiflowError."""
         while missing := await self.store.missing(keys):
-            if not (own := [key for key in missing if key not in self._fetching][:BLOBS_PER_REQUEST]):
+            own = [key for key in missing if key not in self._fetching][:BLOBS_PER_REQUEST]
+            if not own:
                 await self._fetching[missing[0]].wait()
                 continue
             ended = asyncio.Event()
@@ -121,7 +123,8 @@ class Blobs:
                 raise
             except TiflowError as error:
                 is_busy, reason = False, str(error)
-            if not (keys := [key for key in keys if key not in self.store.blobs]):
+            keys = [key for key in keys if key not in self.store.blobs]
+            if not keys:
                 return
             before, size_bytes = size_bytes, sum(key.blob.size_bytes - self.store.offset(key) for key in keys)
             if is_busy or size_bytes < before:
@@ -150,7 +153,8 @@ class Blobs:
                 if choice < len(holders) and key not in self.store.blobs:
                     by_source.setdefault(holders[choice], []).append(key)
             for source, wanted in by_source.items():
-                if missing := await self.holder.expect(project, [key.blob for key in wanted]):
+                missing = await self.holder.expect(project, [key.blob for key in wanted])
+                if missing:
                     try:
                         await self.holder.fetch(missing, sources.routes[source])
                     except TiflowError as error:
@@ -166,7 +170,8 @@ def _items_of_commands(assignment: Assignment) -> tuple[Raw, ...]:
     for index in range(assignment.start, assignment.stop):
         item = pages.item(assignment.spec, assignment.blob_dir, index)
         assert item is not None
-        if (size_bytes := size_bytes + len(item)) > ITEMS_BYTES_MAX:
+        size_bytes = size_bytes + len(item)
+        if size_bytes > ITEMS_BYTES_MAX:
             raise CannotRun("the items of these commands are too large; pass files with `inputs` instead")
         try:
             check_values(item, f"items[{index}]")

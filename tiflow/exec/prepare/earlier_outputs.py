@@ -78,7 +78,8 @@ class EarlierGroup:
                 attempt, executor = self._tasks[task]
                 if executor not in self._listed:
                     self._listed[executor] = await self._list(executor)
-                if (own := self._listed[executor].get((task, attempt))) is None:
+                own = self._listed[executor].get((task, attempt))
+                if own is None:
                     name = self._found.executors[executor][0]
                     only = task if self._listed[executor] else None
                     raise Lost(f"executor {name} has lost those of task {task}", executor, only)
@@ -95,7 +96,8 @@ class EarlierGroup:
                 own = listed.setdefault((file.index, file.attempt), [])
                 if file.name:
                     own.append(Output(file.index, file.attempt, executor, file.name, file.size_bytes))
-                if (count := count + 1) > SOURCE_FILES_MAX:
+                count = count + 1
+                if count > SOURCE_FILES_MAX:
                     raise OSError(f"an executor has more than {SOURCE_FILES_MAX} of them; let tasks write archives")
         return listed
 
@@ -106,7 +108,8 @@ class EarlierGroup:
         )
         size_bytes = 0
         async for chunk in self._read(output.executor, "FetchResult", request):
-            if (size_bytes := size_bytes + len(chunk.data)) > output.size_bytes:
+            size_bytes = size_bytes + len(chunk.data)
+            if size_bytes > output.size_bytes:
                 break
             await asyncio.to_thread(_append, path, chunk.data, is_last=size_bytes == output.size_bytes)
         if size_bytes != output.size_bytes:

@@ -49,7 +49,8 @@ class ProjectGroups:
         if project not in self._gids:
             first, used, count = zlib.crc32(project.encode()), set(self._gids.values()), len(self._range)
             gids = (self._range[(first + step) % count] for step in range(count))
-            if (gid := next((one for one in gids if one not in used), None)) is None:
+            gid = next((one for one in gids if one not in used), None)
+            if gid is None:
                 raise OSError(f"sandbox.task-uids of this executor is too small for more than {count} projects")
             self._gids[project] = gid
         return self._gids[project]
@@ -59,7 +60,8 @@ def _give(directory: str, gid: int, *, is_open: bool) -> None:
     """`gid`: 0 means the group of this process. `is_open`: whether all users get what the group has."""
     status, gid = os.lstat(directory), gid or os.getegid()
     mode = stat.S_IMODE(status.st_mode) & 0o770
-    mode |= (mode >> 3 & 0o7) * is_open
+    if is_open:
+        mode |= mode >> 3 & 0o7
     if stat.S_ISDIR(status.st_mode) and (stat.S_IMODE(status.st_mode), status.st_gid) != (mode, gid):
         os.chown(directory, -1, gid)
         os.chmod(directory, mode)

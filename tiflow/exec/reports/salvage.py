@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.agent.outbox import Report
-from tiflow.exec.data import keeping, layout
+from tiflow.exec.data import layout, persist
 from tiflow.exec.guardian.protocol import EndedCommand
 from tiflow.exec.worker import main
 from tiflow.spec.model import ERROR_CHARS_MAX
@@ -66,9 +66,9 @@ def reports(memory_fd: int, box: str) -> list[Report]:
             return []
     if (placement, start) != (batch.placement, batch.start):  # or the copy could not be written
         return []
-    first = keeping.Task(batch.job_uid, batch.group, start, batch.attempt)
+    first = persist.Task(batch.job_uid, batch.group, start, batch.attempt)
     found = []
-    for at, end in enumerate(keeping.keep_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
+    for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
         if end.result is not None:
             report = Report(placement, at, at + 1, "succeeded", [end.result])
         elif end.stopped:

@@ -12,8 +12,8 @@ from msgspec import msgpack
 from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import keeping, layout
-from tiflow.exec.data.results import Keeper, ResultTooLarge
+from tiflow.exec.data import layout, persist
+from tiflow.exec.data.results import ResultTooLarge, ResultWriter
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
@@ -65,7 +65,7 @@ class StdoutResult:
         except UnicodeDecodeError:
             self._decoder = None
 
-    def keep(self, keeper: Keeper, task: keeping.Task) -> Result:
+    def store(self, result_writer: ResultWriter, task: persist.Task) -> Result:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
@@ -77,9 +77,9 @@ class StdoutResult:
         self._file.seek(0)
         self._file.write(_HEADER.pack(_BYTES if self._decoder is None else _TEXT, self._size))
         self._file.seek(0)
-        with task_user.file_access() if keeper.results_url else contextlib.nullcontext():
-            result = keeper.keep(*task, self._file.read())
-        keeping.keep_result(keeper.box, task, result)
+        with task_user.file_access() if result_writer.results_url else contextlib.nullcontext():
+            result = result_writer.write(*task, self._file.read())
+        persist.store_result(result_writer.box, task, result)
         return result
 
     def close(self) -> None:
@@ -95,12 +95,12 @@ class CommandProcess(ProgramProcess):
         if has_result:
             self._stdout_result = StdoutResult(context.settings.result_bytes_max, layout.boxes_dir(context.data_dir))
 
-    async def keep(self, keeper: Keeper) -> Result | None:
+    async def store(self, result_writer: ResultWriter) -> Result | None:
         """Store and return the result of a command that has succeeded, if it has one. Raises ResultTooLarge,
         OSError."""
         run = self.run
         if self._stdout_result is not None:
-            return await asyncio.to_thread(self._stdout_result.keep, keeper, keeping.task_of(run, run.start))
+            return await asyncio.to_thread(self._stdout_result.store, result_writer, persist.task_of(run, run.start))
         return NOTHING if run.assignment.spec.outputs else None
 
     def close(self, *, may_run: bool = False) -> None:
@@ -166,7 +166,7 @@ class CommandDriver(ProgramDriver[CommandProcess]):
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
-                outcome.result = await command.keep(self._context.settings.keeper(command.box.path))
+                outcome.result = await command.store(self._context.settings.result_writer(command.box.path))
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
             command.note(f"tiflow: {error}")

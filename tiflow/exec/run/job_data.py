@@ -9,7 +9,7 @@ from tiflow.base import shared_store
 from tiflow.exec.boxes.pool import REMOVER
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout
-from tiflow.exec.data.lineage import Histories
+from tiflow.exec.data.lineage import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import tiflow_pb2 as pb
@@ -23,12 +23,12 @@ class JobData:
     def __init__(self, context: ExecutorContext, workers: WorkerPool) -> None:
         self._context = context
         self._workers = workers
-        self._histories = Histories(context.data_dir)
+        self._lineages = LineageStore(context.data_dir)
 
     def join_cluster(self, welcome: pb.Welcome) -> None:
         """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
         lineage = tuple((one.id, one.after) for one in welcome.histories)
-        set_aside = self._histories.join(welcome.cluster_id, lineage, welcome.replaces)
+        set_aside = self._lineages.join(welcome.cluster_id, lineage, welcome.replaces)
         if set_aside:
             self._forget(welcome.cluster_id, set_aside)
         if self._context.settings.results_url:

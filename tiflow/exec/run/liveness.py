@@ -17,18 +17,18 @@ class Liveness:
         self._timeout_s = START_TIMEOUT_S  #: 0: unlimited
         self._silent_s = 0.0
         self._has_started = False
-        self._verdict: str | None = None
+        self._given_up: str | None = None  #: once set, the final value of `stuck`
 
     def beat(self, timeout_s: float) -> None:
         """Record a heartbeat."""
-        if self._verdict is None:
+        if self._given_up is None:
             self._timeout_s = max(timeout_s, 4 * HEARTBEAT_S) if timeout_s > 0 else 0
             self._silent_s, self._has_started = 0.0, True
 
     def give_up(self, reason: str) -> None:
         """Let the attempt expire soon, whatever it sends. `reason` is "" if it has ended, and only has to exit."""
-        if self._verdict is None:
-            self._verdict, self._timeout_s, self._silent_s = reason and f"stuck: {reason}", LAST_S, 0.0
+        if self._given_up is None:
+            self._given_up, self._timeout_s, self._silent_s = reason and f"stuck: {reason}", LAST_S, 0.0
 
     def tick(self) -> None:
         """Record that HEARTBEAT_S has passed."""
@@ -37,8 +37,8 @@ class Liveness:
     @property
     def stuck(self) -> str:
         """Why the attempt is stuck; "": it is not."""
-        if self._verdict is not None:
-            return self._verdict
+        if self._given_up is not None:
+            return self._given_up
         if not 0 < self._timeout_s / 2 < self._silent_s:
             return ""
         if not self._has_started:

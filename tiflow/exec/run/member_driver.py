@@ -2,7 +2,7 @@
 
 from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import keeping
+from tiflow.exec.data import persist
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
 )
@@ -44,7 +44,7 @@ class MemberDriver(ProgramDriver[MemberProcess]):
             return
         run = member.run
         outcome = self._outcome(end, kill_reason)
-        last = self._keep_result(member, outcome)
+        last = self._persist_result(member, outcome)
         if member.end is None:
             member.note(f"tiflow: {last.error}")
             self._mark_shared(run)
@@ -64,12 +64,12 @@ class MemberDriver(ProgramDriver[MemberProcess]):
             self._log_failure(run, outcome.error)
         self._report(member, outcome, ended)
 
-    def _keep_result(self, member: MemberProcess, outcome: Outcome) -> member_protocol.End:
+    def _persist_result(self, member: MemberProcess, outcome: Outcome) -> member_protocol.End:
         """Move the member's result out of its box. Return the end that it has reported, or a failure."""
         if member.end is None:
             return member_protocol.End(error=outcome.error or "the process exited without reporting a result")
         try:
-            keeping.keep_result(member.box.path, keeping.task_of(member.run, member.run.start), member.end.result)
+            persist.store_result(member.box.path, persist.task_of(member.run, member.run.start), member.end.result)
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             return member_protocol.End(error=self._describe_problem(member.run, problem))
         return member.end

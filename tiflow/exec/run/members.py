@@ -221,7 +221,7 @@ class Members:
             group=assignment.group,
             index=member.run.start,
             entry=self._entries.get(work.type, ""),
-            keeper=self._context.settings.keeper(member.box.path),
+            result_writer=self._context.settings.result_writer(member.box.path),
             rows=rows,
         )
 

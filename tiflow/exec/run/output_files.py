@@ -7,7 +7,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Box
-from tiflow.exec.data import keeping, layout
+from tiflow.exec.data import layout, persist
 from tiflow.exec.guardian.protocol import CollectOutputs
 
 COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
@@ -56,4 +56,4 @@ class OutputCollector:
         for line in lines:
             note(line)
         if task.spec.outputs:
-            await asyncio.to_thread(keeping.keep_files, box.path, keeping.task_of(run, index))
+            await asyncio.to_thread(persist.store_files, box.path, persist.task_of(run, index))

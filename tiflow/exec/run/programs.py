@@ -16,7 +16,7 @@ from tiflow.exec.agent.mask import Mask
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
-from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.data.logs import LastLine
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     StartCommand,

@@ -107,7 +107,7 @@ class PythonDriver(Driver[WorkerProcess]):
             actions += agent.succeeded(
                 slot, run.number, results, run_us, now(), cpu_us=cpu_us, memory_bytes=memory_bytes
             )
-        if done and not worker.is_keeping:
+        if done and not worker.is_persisting:
             self.workers.batch_ended(slot)
             actions += agent.batch_ended(slot, run.number, now())
         return actions
@@ -122,8 +122,8 @@ class PythonDriver(Driver[WorkerProcess]):
         actions: list[Action] = []
         if worker.run is not None:
             actions = self._read_ends(worker.run.slot)  # the tasks that it has completed count
-        if worker.is_keeping:
-            self._context.tasks.spawn(self._end_when_kept(worker, end, kill_reason))
+        if worker.is_persisting:
+            self._context.tasks.spawn(self._end_when_persisted(worker, end, kill_reason))
             self._perform(actions)
             return
         self.workers.remove(worker)
@@ -131,9 +131,9 @@ class PythonDriver(Driver[WorkerProcess]):
         if worker.run is not None:  # otherwise it had no batch, or has completed it
             self._context.tasks.spawn(self._worker_died(worker, worker.run, end, kill_reason))
 
-    async def _end_when_kept(self, worker: WorkerProcess, end: ChildEnded, kill_reason: str) -> None:
-        if worker.is_keeping:
-            await worker.wait_until_kept()
+    async def _end_when_persisted(self, worker: WorkerProcess, end: ChildEnded, kill_reason: str) -> None:
+        if worker.is_persisting:
+            await worker.wait_until_persisted()
         if self.owns(worker.token):  # otherwise everything was killed meanwhile
             self.child_ended(end, kill_reason)
 

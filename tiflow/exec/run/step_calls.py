@@ -42,7 +42,8 @@ class StepCalls:
                 self.on_call()
 
     def answer(self, answer: pb.StepAnswer) -> None:
-        if (found := self._pending.pop(answer.id, None)) is not None:
+        found = self._pending.pop(answer.id, None)
+        if found is not None:
             found[1](answer.reply)
 
     def resend_all(self) -> None:

@@ -19,8 +19,8 @@ from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import keeping, layout, logs
-from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.data import layout, logs, persist
+from tiflow.exec.data.logs import LastLine
 from tiflow.exec.data.results import End
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
@@ -37,7 +37,7 @@ RECEIVE_BYTES = 1 << 16
 #: job uid (0 if durable), sys.path, limits, directory, variables, the rest: tasks with one key share a process
 Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str], object]
 
-KEEPER = ThreadPoolExecutor(8, thread_name_prefix="tiflow-keep")
+PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
 
 
@@ -54,7 +54,7 @@ class WorkerProcess:
         self._boxes = context.boxes
         self.box = context.boxes.take(token)
         self._batch_fd = -1  #: see `salvage.record`
-        self._keeping: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
+        self._persisting: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
         self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
         self._recent = context.recent_output
@@ -195,26 +195,28 @@ class WorkerProcess:
         return self.run.start + self._ends
 
     @property
-    def is_keeping(self) -> bool:
+    def is_persisting(self) -> bool:
         """Whether `ends` holds back tasks whose output files are not durable yet."""
-        return bool(self._keeping)
+        return bool(self._persisting)
 
-    async def wait_until_kept(self) -> None:
-        await asyncio.wait([asyncio.wrap_future(one) for one in self._keeping])
+    async def wait_until_persisted(self) -> None:
+        await asyncio.wait([asyncio.wrap_future(one) for one in self._persisting])
 
     def ends(self, *, blocks: bool = False) -> list[End]:
         """Return the new Ends, after what their tasks have made was moved out of the box. `blocks`: whether to wait
         for that. Raises worker.Damaged once, if the shared memory is invalid."""
         assert self.run is not None
-        first, ends = keeping.task_of(self.run, self.next_index), self._read_ends()
+        first, ends = persist.task_of(self.run, self.next_index), self._read_ends()
         if not self.run.assignment.spec.outputs:
-            return keeping.keep_ends(self.box.path, first, ends, has_outputs=False)
+            return persist.store_ends(self.box.path, first, ends, has_outputs=False)
         if ends:
-            self._keeping.append(KEEPER.submit(keeping.keep_ends, self.box.path, first, ends, has_outputs=True))
-            asyncio.wrap_future(self._keeping[-1]).add_done_callback(lambda _: self._on_ends(self))
+            self._persisting.append(
+                PERSIST_THREADS.submit(persist.store_ends, self.box.path, first, ends, has_outputs=True)
+            )
+            asyncio.wrap_future(self._persisting[-1]).add_done_callback(lambda _: self._on_ends(self))
         kept: list[End] = []
-        while self._keeping and (blocks or self._keeping[0].done()):
-            kept += self._keeping.popleft().result()
+        while self._persisting and (blocks or self._persisting[0].done()):
+            kept += self._persisting.popleft().result()
         return kept
 
     def _read_ends(self) -> list[End]:

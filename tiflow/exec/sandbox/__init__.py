@@ -1,9 +1,15 @@
 """Keeps tasks away from their executor and from each other (docs/sandbox.md).
 
-policy       what the kernel offers, and which of it a level uses; decided once, by the agent
-entry        applies the policy in a child of the guardian
-landlock     rules for files, signals and access to other processes
-namespaces   private mounts, pids, IPC and network
-seccomp      refused system calls
-linux        raw system calls and capabilities
+At its start, the agent process measures what the kernel offers, and `policy.decide` chooses the cheapest means that
+keep the promises of the configured level. The guardian receives the resulting `Policy`. Each child of the guardian
+applies the policy to itself after the fork, before it runs any code of a task. A child cannot undo that.
+
+    policy       measures the kernel, and decides which means a level uses
+    entry        applies the policy in a child, and caches what was built for a box
+    landlock     rules for files, signals and access to other processes
+    namespaces   private mounts, pids, IPC and network
+    seccomp      refuses dangerous system calls
+
+A promise that the kernel cannot keep is logged and shown in the executor's labels. With `sandbox.require`, the
+executor refuses to start instead (`tiflow.exec.boxes.confinement`).
 """

@@ -88,7 +88,8 @@ def isolate(*, ipc: bool, network: bool) -> None:
         _be_first(outer, ended, fds - {ended})
     os.close(ready)
     os.read(is_ready, 1)
-    if child := os.fork():
+    child = os.fork()
+    if child:
         _stand_in(child, fds - {alive})
     for fd in (ended, alive, is_ready):
         os.close(fd)
@@ -124,7 +125,8 @@ def _stand_in(child: int, needless: Collection[int]) -> Never:
         # SIGTERM goes to this process group, which a program such as `timeout` leaves
         if signal.sigwait({signal.SIGCHLD, signal.SIGTERM}) == signal.SIGTERM and os.getpgid(child) == child:
             procs.kill_group(child, signal.SIGTERM)
-    if (code := os.waitstatus_to_exitcode(dead[1])) < 0:
+    code = os.waitstatus_to_exitcode(dead[1])
+    if code < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         with suppress(OSError):  # SIGKILL has no other handler
             signal.signal(-code, signal.SIG_DFL)
@@ -142,7 +144,8 @@ def _close(fds: Collection[int]) -> None:
 def _copy_ssh_settings() -> None:
     """ssh, and so git and rsync, refuse to start if these files seem to belong to `nobody`."""
     with suppress(OSError):
-        if files := {path: path.read_bytes() for path in Path(_SSH_SETTINGS).glob("*.conf")}:
+        files = {path: path.read_bytes() for path in Path(_SSH_SETTINGS).glob("*.conf")}
+        if files:
             _mount("tmpfs", _SSH_SETTINGS, "tmpfs", _NO_SUID | _NO_DEV, "mode=0755")
             for path, data in files.items():
                 path.write_bytes(data)

@@ -31,10 +31,12 @@ class Kernel(NamedTuple):
     @property
     def label(self) -> str:
         named = [name for name in ("seccomp", "mounts", "pids", "network") if getattr(self, name)]
-        return ".".join([f"landlock-{self.landlock}"] * bool(self.landlock) + named) or "none"
+        if self.landlock:
+            named.insert(0, f"landlock-{self.landlock}")
+        return ".".join(named) or "none"
 
 
-class Wish(NamedTuple):
+class Requirements(NamedTuple):
     """The settings, and the facts about the machine that they lead to. Paths are absolute and have no links."""
 
     level: str
@@ -77,45 +79,47 @@ class Policy(NamedTuple):
         return "-without-".join(filter(None, (self.level, ".".join(self.missing))))
 
 
-def decide(wish: Wish, kernel: Kernel) -> Policy:
+def decide(wanted: Requirements, kernel: Kernel) -> Policy:
     """Keep as many promises of the level as possible without breaking jobs, and with the cheapest means."""
-    if wish.level == "off":
+    if wanted.level == "off":
         return Policy()
     version = kernel.landlock if kernel.landlock >= landlock.ABI_MIN else 0
     possible = dict.fromkeys(
-        path for path in (*wish.hidden, *wish.settings) if not any(_contains(path, one) for one in wish.needed)
+        path for path in (*wanted.hidden, *wanted.settings) if not any(_contains(path, one) for one in wanted.needed)
     )
     by_mounts = [path for path in possible if not any(one != path and _contains(one, path) for one in possible)]
     # Landlock would allow no new file in the parents of a hidden path
-    by_landlock = [path for path in by_mounts if version and not any(_contains(one, path) for one in wish.busy)]
-    mounts_hide_more = _outside(wish.hidden, by_mounts) != _outside(wish.hidden, by_landlock)
-    has_signals = version >= landlock.ABI_SIGNALS or wish.has_own_uids
-    pids = kernel.pids and (wish.level == "strict" or not has_signals)
+    by_landlock = [path for path in by_mounts if version and not any(_contains(one, path) for one in wanted.busy)]
+    mounts_hide_more = _outside(wanted.hidden, by_mounts) != _outside(wanted.hidden, by_landlock)
+    has_signals = version >= landlock.ABI_SIGNALS or wanted.has_own_uids
+    pids = kernel.pids and (wanted.level == "strict" or not has_signals)
     # a user namespace changes the owners that tasks see, so it is the second choice
-    is_landlock_worse = mounts_hide_more or wish.writes_beside
-    mounts = kernel.mounts and (kernel.is_privileged or pids or wish.level != "basic" or is_landlock_worse)
+    is_landlock_worse = mounts_hide_more or wanted.writes_beside
+    mounts = kernel.mounts and (kernel.is_privileged or pids or wanted.level != "basic" or is_landlock_worse)
     hidden = by_mounts if mounts else by_landlock
-    exposed = _outside(wish.hidden, hidden)
-    no_network = wish.network == "none" and pids and kernel.network
+    exposed = _outside(wanted.hidden, hidden)
+    no_network = wanted.network == "none" and pids and kernel.network
     kept = {
-        "files": not exposed or wish.has_own_uids,
-        "truncation": mounts or version >= landlock.ABI_TRUNCATE or wish.has_own_uids,
-        "processes": bool(version) or pids or wish.has_own_uids,
+        "files": not exposed or wanted.has_own_uids,
+        "truncation": mounts or version >= landlock.ABI_TRUNCATE or wanted.has_own_uids,
+        "processes": bool(version) or pids or wanted.has_own_uids,
         "signals": has_signals or pids,
         "calls": kernel.seccomp,
-        "uid": wish.has_own_uids,
+        "uid": wanted.has_own_uids,
         "tmp": mounts,
         "namespaces": pids,
         "network": no_network,
     }
     levels = list(PROMISES)
-    promised = [one for level in levels[: levels.index(wish.level) + 1] for one in PROMISES[level]]
-    missing = [one for one in promised + ["network"] * (wish.network == "none") if not kept[one]]
+    promised = [one for level in levels[: levels.index(wanted.level) + 1] for one in PROMISES[level]]
+    if wanted.network == "none":
+        promised.append("network")
+    missing = [one for one in promised if not kept[one]]
     in_user_namespace = mounts and not kernel.is_privileged
     policy = Policy(
-        wish.level, version, kernel.seccomp, hidden, mounts, in_user_namespace, pids, no_network, missing, exposed
+        wanted.level, version, kernel.seccomp, hidden, mounts, in_user_namespace, pids, no_network, missing, exposed
     )
-    return policy._replace(in_tmp=sorted(path for path in wish.needed if path.startswith("/tmp/")))
+    return policy._replace(in_tmp=sorted(path for path in wanted.needed if path.startswith("/tmp/")))
 
 
 def measure(*, changes_user: bool) -> Kernel:
@@ -142,7 +146,8 @@ def measure(*, changes_user: bool) -> Kernel:
 
 
 def _works(attempt: Callable[[], object]) -> bool:
-    if (child := os.fork()) == 0:
+    child = os.fork()
+    if child == 0:
         try:
             with suppress(OSError):
                 os.setsid()

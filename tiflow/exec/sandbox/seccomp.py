@@ -63,7 +63,8 @@ _Step = tuple[int, int, int, int]  #: operation, steps to skip if true and if fa
 
 def refuse(calls: Collection[str], protected: Collection[int] = ()) -> None:
     """Refuse these calls, and signals to the `protected` processes and their groups. Raises OSError."""
-    if (machine := os.uname().machine) not in _SECCOMP:
+    machine = os.uname().machine
+    if machine not in _SECCOMP:
         raise OSError(errno.ENOSYS, f"seccomp: the system calls of {machine} are not known")
     targets = [-1, *protected, *{-os.getpgid(pid) for pid in protected}] if protected else []  # -1: all processes
     program: list[_Step] = [(_LOAD, 0, 0, _ARCHITECTURE_AT)]

@@ -1,0 +1,22 @@
+"""The code of the processes that run the Python code of users. Both kinds are children of the guardian.
+
+A worker process is a fork of the guardian, and runs batches of Python tasks of one job. It receives batches over a
+socket, and writes their outcomes to memory that it shares with the agent (see `tiflow.exec.run.worker_process`).
+
+    main                       the loop of a worker process, its settings, and the layout of the shared memory
+    functions, calls, pages    find or unpickle the function of a task, and its arguments
+    streams                    keeps the output of consecutive tasks apart
+    resources, task_paths      limits, usage, the working directory, and search paths
+    sent_directory             restores the copy of the job's files between tasks
+    unfinished                 waits for the threads of a task, and flushes its files
+    env_entry, env_imports     switch to the environment of a job; `stub/` makes tiflow importable there
+    webhook                    the built-in task that delivers a notification
+
+A member process is a new interpreter that runs one job master or worker of a job type. It talks only to its agent
+(see `tiflow.exec.run.members`).
+
+    member, member_log         the process and its logging
+    member_protocol            the messages between a member and its agent
+
+The agent imports some of these modules for their types. Only worker processes load pickles.
+"""

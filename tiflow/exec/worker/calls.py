@@ -98,7 +98,8 @@ class Calls:
             return
         versions = (work.python, work.cloudpickle)
         if versions != self._checked_versions:
-            if reason := calls.misfit(*versions):
+            reason = calls.misfit(*versions)
+            if reason:
                 raise CannotRun(reason)
             self._checked_versions = versions
         script.enter(work.main)

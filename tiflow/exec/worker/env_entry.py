@@ -55,7 +55,8 @@ def enter(directory: str, spec: GroupSpec) -> None:
     sys.prefix = sys.exec_prefix = directory
     sys.executable = f"{directory}/bin/python"
     sys.modules.pop("sysconfig", None)  # it has copies of these
-    if spawn := sys.modules.get("multiprocessing.spawn"):
+    spawn = sys.modules.get("multiprocessing.spawn")
+    if spawn:
         spawn.set_executable(sys.executable)
     site.PREFIXES, site.ENABLE_USER_SITE = [directory], False
     site.addsitedir(_site_packages(directory))

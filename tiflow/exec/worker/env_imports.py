@@ -118,7 +118,8 @@ class _Lender:
         if parents and getattr(sys.modules.get(".".join(parents)), "__file__", None):
             return None
         for directory in self._own_path:
-            if spec := PathFinder.find_spec(name, [os.path.join(directory, *parents)]):
+            spec = PathFinder.find_spec(name, [os.path.join(directory, *parents)])
+            if spec:
                 self._borrowers += (os.path.join(directory, *parts),)
                 return spec
         return None

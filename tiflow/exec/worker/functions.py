@@ -173,7 +173,8 @@ def warm_up() -> None:
 def _result(function: Callable[[Any], object], item: Any) -> bytes:
     """Call the function and encode its return value. Raises CannotRun if it cannot be encoded."""
     value = run(function, item)
-    if (data := encode_plain(value)) is not None:
+    data = encode_plain(value)
+    if data is not None:
         return data
     from tiflow.exec.worker.calls import encode
 

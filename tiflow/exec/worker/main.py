@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
 from tiflow.exec.data import layout, outputs
-from tiflow.exec.data.results import End, Keeper, ResultTooLarge
+from tiflow.exec.data.results import End, ResultTooLarge, ResultWriter
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
@@ -89,8 +89,8 @@ class Settings(Struct, frozen=True):
         preload = self.preload if preloads else ()
         return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent, preload=preload)
 
-    def keeper(self, box: str) -> Keeper:
-        return Keeper(box, self.result_bytes_max, self.results_url)
+    def result_writer(self, box: str) -> ResultWriter:
+        return ResultWriter(box, self.result_bytes_max, self.results_url)
 
 
 _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
@@ -171,7 +171,7 @@ class Worker:
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
         self._memory = memory
         self._words = memoryview(memory)[:ENDS_AT].cast("Q")
-        self._keeper = settings.keeper(settings.box)
+        self._result_writer = settings.result_writer(settings.box)
         self._functions = Functions(self)
         self._streams = Streams(self._words)
         self._files = unfinished.Files()
@@ -219,7 +219,8 @@ class Worker:
         with suppress(ConnectionError):  # the agent has died; the function must not handle that
             while data:
                 data = data[os.write(self._fd, data) :]
-            if reply := self.receive():
+            reply = self.receive()
+            if reply:
                 return reply
         return self.leave()
 
@@ -409,7 +410,7 @@ class Worker:
                 self._join_threads(batch, older.values())
             result: Result = value
             if len(value) > RESULT_INLINE_BYTES_MAX:
-                result = self._keeper.keep(batch.job_uid, batch.spec.name, index, batch.attempt, value)
+                result = self._result_writer.write(batch.job_uid, batch.spec.name, index, batch.attempt, value)
             return End(result, (time.monotonic_ns() - started_ns) // 1_000)
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self._fd < 0:
@@ -428,7 +429,8 @@ class Worker:
         wait_s = batch.spec.grace_ms / 1e3
         if batch.spec.timeout_ms:  # the wait must not cause a timeout
             wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
-        if names := unfinished.join_threads(older, wait_s):
+        names = unfinished.join_threads(older, wait_s)
+        if names:
             self._streams.write_error(
                 f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
                 " join them, make them daemons, or raise `grace`\n"

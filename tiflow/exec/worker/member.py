@@ -140,7 +140,7 @@ def _end_message(begin: member_protocol.Begin, outcome: Outcome) -> member_proto
     if outcome.result is None:
         return member_protocol.End(error=outcome.error, final=outcome.final, stopped=outcome.stopped)
     try:
-        result = begin.keeper.keep(about.job_uid, begin.group, begin.index, about.attempt, outcome.result)
+        result = begin.result_writer.write(about.job_uid, begin.group, begin.index, about.attempt, outcome.result)
     except ResultTooLarge as error:
         return member_protocol.End(error=str(error), final=True)
     except OSError as error:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from tiflow.base.parts import in_parts
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import CLASSES, Internal, NotLeader, TiflowError, Unavailable
-from tiflow.exec.data.results import Keeper
+from tiflow.exec.data.results import ResultWriter
 from tiflow.framework.port import About, Envelope, Report, Request, Response, WorkerRow
 from tiflow.spec.counting import has_more_values
 from tiflow.spec.model import ErrorText, GroupSpec, Result
@@ -96,7 +96,7 @@ class Begin(Message, frozen=True, tag="begin"):
     group: str
     index: int
     entry: str  #: `module:Class` of the job type, if the executor's settings have it; "": it is looked up
-    keeper: Keeper
+    result_writer: ResultWriter
     rows: tuple[WorkerRow, ...] | None  #: for a job master: all its workers
     more: bool = False  #: whether more rows follow, before any other message
 
@@ -222,7 +222,8 @@ class Link:
                     case Asked(id, what):
                         self._accept(id, what, size)
                     case Answered(id):
-                        if (waiting := self._asked.pop(id, None)) is not None and not waiting.done():
+                        waiting = self._asked.pop(id, None)
+                        if waiting is not None and not waiting.done():
                             _settle(waiting, message)
                     case _:
                         self._on_note(message)

@@ -65,7 +65,8 @@ class SentDirectory:
             if batch.spec.files is not None and batch.spec.files.working_dir:
                 running.working_dir = self._inside
         self._before_load = None
-        if own := self._inputs_of(batch, index):
+        own = self._inputs_of(batch, index)
+        if own:
             unpacking.unpack(own, self.root, batch.reserve_bytes)
             if batch.spec.outputs:
                 unpacking.mark_end(self.root)

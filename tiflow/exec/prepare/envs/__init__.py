@@ -1,11 +1,16 @@
-"""The environments in which tasks with `env` run.
+"""The Python environments of tasks with `env`. The agent process directs the builds, which run in boxes.
 
-cache     which environments an executor has; the step that prepares assignments
-build     runs uv in a box
-backend   installs the metadata of local projects
-index     where uv finds packages
-relay     keeps the password of an index from builds
-trees     moves an environment out of its box
-entry     switches a worker process to an environment
-apart     keeps the dependencies of tiflow apart from the packages of the environment
+`Environments` in `cache.py` is a step of the preparation. It identifies an environment by its project and packages,
+and builds each one once. Packages can run code when they are installed, so uv runs like a task, as a child of the
+guardian. The finished directory is made read-only and moved to `public/envs/`, from which the least recently used
+environments are removed.
+
+    cache         finds, builds and evicts environments, and limits the time and space of builds
+    build         runs uv in a box
+    index         tells uv where to find packages
+    index_proxy   a process of its own, through which a build reads an index without learning its password
+    backend       the build backend of local projects, which installs only their metadata
+    trees         moves a finished environment out of its box
+
+A worker process switches to its environment in `tiflow.exec.worker.env_entry`.
 """

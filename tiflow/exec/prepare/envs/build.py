@@ -4,6 +4,7 @@ built, and when Python starts."""
 import asyncio
 import errno
 import os
+import platform
 import re
 import sys
 from collections.abc import Mapping
@@ -18,7 +19,7 @@ from tiflow.errors import NoSpace
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.linux import task_user
-from tiflow.exec.prepare.envs import backend, python_version
+from tiflow.exec.prepare.envs import backend
 from tiflow.exec.prepare.envs.index import Index, Opened
 from tiflow.exec.prepare.envs.index_proxy import Relay
 from tiflow.spec.failures import CannotRun
@@ -37,6 +38,7 @@ from tiflow.spec.packages import (
     TREE,
     describe,
 )
+from tiflow.spec.python.versions import LABEL
 
 COMPILERS_MAX = 8
 OUTPUT_BYTES = 8 << 10  #: kept at each end of the output of a program
@@ -68,13 +70,14 @@ class Build:
         if packages.file:
             files = await asyncio.to_thread(_read_files, blob)
             wanted = files.get(PYTHONS, b"")[:LINE_CHARS_MAX].decode(errors="replace")
-            await asyncio.to_thread(python_version.check, self._name, wanted)
+            await asyncio.to_thread(_check_python_version, self._name, wanted)
         python = f"{self.directory}/bin/python"
         with self._index.opened(_default_index(files)) as opened:
             self._relays = opened.relays
             await asyncio.to_thread(self._write_files, files)
             options = "--config-file", SETTINGS, "--no-project", "--relocatable", "--python", sys.executable
-            if unknown := _UNKNOWN.search(await self._uv("venv", *options, self.directory)):
+            unknown = _UNKNOWN.search(await self._uv("venv", *options, self.directory))
+            if unknown:
                 raise CannotRun(f"{self._name}: the uv of this executor does not know the setting {unknown[1]}")
             await self._install(files, python, opened)
         # Tasks cannot write bytecode, so each worker process would compile what it imports. Errors do not matter
@@ -85,7 +88,8 @@ class Build:
     async def _install(self, files: dict[str, bytes], python: str, opened: Opened) -> None:
         top = self._box.work_dir
         options = ["--quiet", "--python", python, "--config-file", f"{top}/{SETTINGS}"]
-        if lock := next((name for name in files if name.endswith(f"/{LOCK}")), None):
+        lock = next((name for name in files if name.endswith(f"/{LOCK}")), None)
+        if lock:
             options += ["--directory", os.path.dirname(lock)]
             await self._uv("export", *options, "--frozen", "--no-default-groups", "-o", f"{top}/{REQUIREMENTS}")
             options += ["--no-deps", *([] if self._index.is_offline else _registries(files[lock], self._index.hosts))]
@@ -205,3 +209,20 @@ def _reason(output: str) -> str:
     kept = (*errors[:1], *errors[-1:]) if errors else (" ".join(lines[: min(2, len(lines) - 1)]),)
     chosen = dict.fromkeys(line[:LINE_CHARS_MAX] for line in (*kept, *lines[-1:], *hints[:1]) if line)
     return " … ".join([" ".join(own.split()).replace(" cause: ", ": "), *chosen])
+
+
+def _check_python_version(name: str, wanted: str) -> None:
+    """Raise CannotRun if `wanted` excludes the Python of this executor. uv does not always check `requires-python`,
+    and never names the remedy."""
+    from packaging.specifiers import SpecifierSet
+
+    own = platform.python_version().rstrip("+")
+    try:
+        fits = SpecifierSet(wanted).contains(own, prereleases=True)
+    except ValueError:  # uv reports it
+        return
+    if not fits:
+        raise CannotRun(
+            f'{name}: pyproject.toml has requires-python = "{wanted}", but this executor runs Python {own}; change '
+            f"that, or choose other executors with a selector for their label `{LABEL}`"
+        )

@@ -57,7 +57,8 @@ class Index:
         by_url: dict[str, Relay] = {}
 
         def relayed(url: re.Match[str]) -> str:
-            if not (login := url["login"] or self._login_of(url["name"] or "")):
+            login = url["login"] or self._login_of(url["name"] or "")
+            if not login:
                 return url[0]
             relay = Relay(f"{url['scheme']}{login}{url['host']}{url['path']}")
             relays.callback(relay.close)

@@ -28,7 +28,8 @@ def seal(source: str, target: str) -> int:
             os.chmod(path, 0o555)
             with os.scandir(path) as entries:
                 for entry in entries:
-                    if (count := count + 1) > ENTRIES_MAX:
+                    count = count + 1
+                    if count > ENTRIES_MAX:
                         raise OSError(errno.E2BIG, f"it has more than {ENTRIES_MAX} files")
                     pending.append(entry.path)
         elif stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # a hard link may lead to a file of the agent

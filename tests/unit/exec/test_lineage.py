@@ -9,8 +9,8 @@ import pytest
 
 from tiflow.base import shared_store
 from tiflow.errors import FailedPrecondition
-from tiflow.exec.data import keeping, layout, outputs
-from tiflow.exec.data.lineage import Histories, Lineage
+from tiflow.exec.data import layout, outputs, persist
+from tiflow.exec.data.lineage import Lineage, LineageStore
 
 A: Lineage = (("a", 0),)
 EARLY, LATE = (*A, ("early", 10)), (*A, ("late", 20))
@@ -18,7 +18,7 @@ EARLY, LATE = (*A, ("early", 10)), (*A, ("late", 20))
 
 def join(directory: Path, cluster: str, lineage: Lineage, *new: int, replaces: str = "") -> dict[int, str]:
     """Start an executor, and run new jobs. Return the history that has written each job in use."""
-    Histories(str(directory)).join(cluster, lineage, replaces)
+    LineageStore(str(directory)).join(cluster, lineage, replaces)
     for kind in layout.KINDS:
         for uid in new:
             (directory / kind / str(uid) / lineage[-1][0]).mkdir(parents=True)
@@ -58,7 +58,7 @@ def test_a_crash_at_any_step_mixes_nothing(tmp_path: Path, monkeypatch: pytest.M
 
         with monkeypatch.context() as patch, suppress(ZeroDivisionError):
             patch.setattr(os, "rename", lambda *names, at=steps, made=made: 1 / (next(made) - at) and rename(*names))
-            Histories(str(directory)).join("a", EARLY)
+            LineageStore(str(directory)).join("a", EARLY)
 
         assert join(directory, "a", after) == {11: after[-1][0]}
 
@@ -79,7 +79,7 @@ def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_p
     for name in ("old", "new"):
         (work / name).touch()
         outputs.collect(str(work), ["*"], layout.new_files(box, 0, 1))
-        keeping.keep_files(box, keeping.Task(7, "main", 0, 1))
+        persist.store_files(box, persist.Task(7, "main", 0, 1))
 
     assert os.listdir(tmp_path / "files/7/main/0.1") == ["new"]
 

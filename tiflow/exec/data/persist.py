@@ -36,7 +36,7 @@ def task_of(run: Run, index: int) -> Task:
     return Task(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
 
 
-def keep_result(box: str, task: Task, result: Result | None) -> None:
+def store_result(box: str, task: Task, result: Result | None) -> None:
     if not isinstance(result, KeptResult):
         return
     data_dir = layout.data_dir_of(box)
@@ -49,7 +49,7 @@ def keep_result(box: str, task: Task, result: Result | None) -> None:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from None
 
 
-def keep_files(box: str, task: Task) -> None:
+def store_files(box: str, task: Task) -> None:
     """Also sync the directories: nothing could tell after a power cut that the files are missing."""
     target = layout.files_path(layout.data_dir_of(box), *task)
     try:
@@ -60,7 +60,7 @@ def keep_files(box: str, task: Task) -> None:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
 
 
-def keep_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> list[End]:
+def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> list[End]:
     """Keep what the consecutive tasks of a worker process have left. Return their Ends; a task whose result or files
     cannot be kept has failed."""
     kept = list(ends)
@@ -69,8 +69,8 @@ def keep_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> l
             task = first._replace(number=first.number + at)
             try:
                 if has_outputs:
-                    keep_files(box, task)
-                keep_result(box, task, end.result)
+                    store_files(box, task)
+                store_result(box, task, end.result)
             except OSError as error:
                 kept[at] = end if end.result is None else replace(end, result=None, error=cut(str(error)))
     return kept

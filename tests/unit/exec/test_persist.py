@@ -16,8 +16,8 @@ from tests.unit.exec.fake_leader import eventually
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.data import keeping, layout, outputs
-from tiflow.exec.data.results import Keeper
+from tiflow.exec.data import layout, outputs, persist
+from tiflow.exec.data.results import ResultWriter
 from tiflow.exec.guardian import helpers
 from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.reports import salvage
@@ -28,14 +28,14 @@ from tiflow.spec.model import GroupSpec, Python
 LARGE = bytes(100_000)
 #: tasks 3 and 4 of job 7, in placement 5
 RUN = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b"), outputs=("*",)), 3, 5, 1), 3, 5, ())
-FIRST = keeping.task_of(RUN, 3)
+FIRST = persist.task_of(RUN, 3)
 
 
 def finish(box: str, index: int) -> main.End:
     """Leave a file and a large result in a box, as a worker process does."""
     os.makedirs(files := layout.new_files(box, index, 1))
     Path(files, "out").write_text(str(index))
-    return main.End(Keeper(box, 1 << 20).keep(7, "g", index, 1, LARGE), 1)
+    return main.End(ResultWriter(box, 1 << 20).write(7, "g", index, 1, LARGE), 1)
 
 
 def write(memory_fd: int, ends: list[main.End], words: dict[int, int]) -> None:
@@ -69,8 +69,8 @@ def memory() -> Iterator[int]:
 def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, memory: int):
     ends = [finish(box, 3), finish(box, 4)]
     write(memory, ends, {main.PLACEMENT: 5, main.START: 3})
-    keeping.keep_ends(box, FIRST, ends[:1], has_outputs=True)
-    keeping.keep_files(box, FIRST._replace(number=4))
+    persist.store_ends(box, FIRST, ends[:1], has_outputs=True)
+    persist.store_files(box, FIRST._replace(number=4))
 
     reports = salvage.reports(memory, box)
 
@@ -95,7 +95,7 @@ def test_a_task_whose_result_or_files_are_gone_has_failed(tmp_path: Path, box: s
     ends = [finish(box, 3), finish(box, 4)]
     os.rename(f"{box}/{name}", f"{box}/elsewhere")
 
-    lost, other = keeping.keep_ends(box, FIRST, ends, has_outputs=True)
+    lost, other = persist.store_ends(box, FIRST, ends, has_outputs=True)
 
     assert (lost.result, lost.final, other) == (None, False, ends[1])
     assert lost.error.startswith("the executor cannot")
@@ -108,7 +108,7 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
     os.symlink(tmp_path / "key", layout.new_result(box, 3, 1))
     os.symlink(tmp_path, layout.new_files(box, 3, 1))
 
-    keeping.keep_ends(box, FIRST, [end], has_outputs=True)
+    persist.store_ends(box, FIRST, [end], has_outputs=True)
 
     assert list(outputs.kept(str(tmp_path), 7)) == []
     for path, name in (("results/7/g", "3.1"), ("files/7/g/3.1", "key")):
@@ -118,7 +118,7 @@ def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path,
 
 async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     may_sync = threading.Event()
-    monkeypatch.setattr(keeping, "sync_directory", lambda path: may_sync.wait(30))
+    monkeypatch.setattr(persist, "sync_directory", lambda path: may_sync.wait(30))
     agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
     agent.succeeded.return_value = agent.worker_died.return_value = []
     guardian.start_worker.side_effect = lambda token, box, fds, **_: memories.append(os.dup(fds[1]))
