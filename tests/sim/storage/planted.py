@@ -25,7 +25,7 @@ PLANTS = {
     ),
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
-        changes={"isolate": 0.005},
+        changes={"isolate": 0.01, "slow_threads": 0.01, "members": 3, "clients": 0.3, "database": False},
         seeds=(11,),
     ),
     "change-skipped": Plant(
@@ -54,12 +54,12 @@ PLANTS = {
     ),
     "old-events-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
-        seeds=(3,),
+        seeds=(6,),
     ),
     "unarchived-job-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "job.unarchived", "False"),),
         changes={"clients": 0.4},
-        seeds=(32,),
+        seeds=(3,),
     ),
     "file-without-majority": Plant(
         (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
@@ -81,7 +81,7 @@ PLANTS = {
     "damaged-file-kept": Plant(
         (Edit(Values, "read_own", "self._unreadable.add(name)", "self._present.discard(name)"),),
         changes={"damage_file": 0.1, "damage_archive": 0.0, "clients": 0.3, "members": 3},
-        seeds=(1,),
+        seeds=(19,),
     ),
     "files-not-fetched": Plant(
         (Edit(Values, "run", "[:FETCHES_PER_ROUND]", "[:0]"),),
@@ -103,37 +103,37 @@ PLANTS = {
     ),
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
-        changes={"slow_threads": 0.01, "members": 3, "clients": 0.4},
+        changes={"slow_threads": 0.002, "members": 3, "clients": 0.7, "pace_s": 0.02, "database": False},
         seeds=(0,),
     ),
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
         changes=_DATABASE,
-        seeds=(0,),
+        seeds=(6,),
     ),
     "expiry-leaves-files": Plant(
         (Edit(archive, "expire_archived", "_drop_checkpoints(draft, job.uid)", "pass"),),
         changes={"clients": 0.4},
-        seeds=(0,),
+        seeds=(5,),
     ),
     "large-checkpoints-not-mirrored": Plant(
         (Edit(MirrorSource, "_from_archive", "self._checkpoints(record.uid)", "{}"),),
         changes=_DATABASE,
-        seeds=(0,),
+        seeds=(1,),
     ),
     "deletion-forgotten-too-soon": Plant(
         (Edit(Archive, "_due", "if self.mirror is None", "if True"),),
         changes=_DATABASE,
-        seeds=(0,),
+        seeds=(4,),
     ),
     "checkpoints-not-mirrored-again": Plant(
         (Edit(Projector, "_failed", "self._source.restart()", "pass"),),
-        changes=_DATABASE,
+        changes=_DATABASE | {"stop_database": 0.02, "members": 3},
         seeds=(0,),
     ),
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
-        changes={"clients": 0.4, "isolate": 0.01, "members": 3},
-        seeds=(0,),
+        changes={"clients": 0.4, "isolate": 0.01, "members": 3, "horizon_step": 1},
+        seeds=(6,),
     ),
 }

@@ -36,8 +36,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
     changes = dict(changes or {})
     rates = {name: changes.pop(name, rng.choice((0.0, 0.002, 0.006))) for name in FAULTS}
     has_database = changes.pop("database", rng.random() < 0.5)
+    horizon_step = changes.pop("horizon_step", None)
     weather, page_jobs = weather.replace(**changes), rng.choice((1, 3, 200))
-    horizon_step = rng.choice((10, archive_file.HORIZON_STEP))
+    horizon_step = horizon_step or rng.choice((3, archive_file.HORIZON_STEP))
     with (
         simulation(long_timeouts=False) as clock,
         mock.patch.object(checkpoints, "INLINE_BYTES_MAX", INLINE_BYTES_MAX),
