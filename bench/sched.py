@@ -12,7 +12,7 @@ from rich.table import Table
 from bench.sched_lives import lives
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.state.commands import (
     AnyCommand,
@@ -196,12 +196,12 @@ def _unplaceable() -> Table:
         for number in range(jobs):
             bench.submit(f"j{number}", 1, **fields(number))
         state, targets = bench.machine.state, dict.fromkeys(bench.machine.state.executors, 4)
-        looks, took_s = Looks(), []
+        scans, took_s = ScanBudget(), []
         gc.collect()
         gc.disable()
-        while not took_s or looks.cut:
+        while not took_s or scans.cut:
             started = time.process_time()
-            assert not plan(state, bench.now_ms, targets, looks=looks)
+            assert not plan(state, bench.now_ms, targets, scans=scans)
             took_s.append(time.process_time() - started)
         gc.enable()
         longest = f"{max(took_s) * 1e3:.1f}"

@@ -42,7 +42,7 @@ def _copy(state: State, id: str) -> None:
         state.events[uid] = replace(state.events[job.uid], uid=uid)
         if job.ended_at_ms:
             state.ended[uid, group.name, 0] = replace(state.ended[job.uid, group.name, 0])
-            state.stories[uid] = replace(state.stories[job.uid], uid=uid)
+            state.attempt_logs[uid] = replace(state.attempt_logs[job.uid], uid=uid)
 
 
 def _add_rows(state: State) -> None:

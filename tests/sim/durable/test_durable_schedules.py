@@ -106,7 +106,7 @@ def test_a_planted_bug_is_found(name):
         task = Task(seed, PLANTED_STEPS, name, name, "durable")
         try:
             task.run()
-        except AssertionError:  # a Violation, or one of `sched.checks`
+        except AssertionError:  # a Violation, or one of `sched.query.invariants`
             break
     else:
         pytest.fail("none of its seeds finds the bug")

@@ -12,7 +12,7 @@ ONE, GONE, ARRIVING = (Key("p", Blob(str(number) * 64, 10**number)) for number i
 def census_of(*keys: Key) -> tuple[Catalog, Census]:
     catalog = Catalog()
     for key in keys:
-        catalog.begin_stock(f"e{key.blob.size_bytes}", "series", "machine", 0)
+        catalog.begin_inventory(f"e{key.blob.size_bytes}", "series", "machine", 0)
         catalog.add_copy(f"e{key.blob.size_bytes}", key, 0, 0)
     return catalog, Census(catalog)
 

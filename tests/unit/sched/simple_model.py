@@ -49,13 +49,22 @@ from tiflow.sched.state.commands import (
     UpdateJob,
 )
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import APART_MS, SUSPECT_LOSSES, Executor, Job, Placement, Story, TaskState, TaskStep
+from tiflow.sched.state.model import (
+    APART_MS,
+    SUSPECT_LOSSES,
+    AttemptLog,
+    Executor,
+    Job,
+    Placement,
+    TaskState,
+    TaskStep,
+)
 from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import GroupSpec, JobSpec, RetryPolicy
 
 
 def _fits(task: Task, step: TaskStep | None) -> bool:
-    """Whether the newest step in the story of a task can have led to its state."""
+    """Whether the newest step in the attempt log of a task can have led to its state."""
     if step is None:
         return not task.placed
     match task.state:
@@ -764,7 +773,7 @@ class ReferenceModel:
                     assert index not in shown, f"task {index} is listed twice"
                     shown[index] = row
         steps = last_steps(
-            state.stories.get(job.uid) or Story(job.uid), [(name, index) for index in range(len(tasks))]
+            state.attempt_logs.get(job.uid) or AttemptLog(job.uid), [(name, index) for index in range(len(tasks))]
         )
         for index, task in enumerate(tasks):
             row, step = shown[index], steps.get((name, index))

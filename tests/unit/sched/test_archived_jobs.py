@@ -85,7 +85,16 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
             restart(cluster)
             cluster.apply(command)
 
-    for table in ("ended", "results", "stories", "checkpoints", "archived_jobs", "summary", "spec_bytes", "steps"):
+    for table in (
+        "ended",
+        "results",
+        "attempt_logs",
+        "checkpoints",
+        "archived_jobs",
+        "summary",
+        "spec_bytes",
+        "steps",
+    ):
         assert getattr(cluster.state, table) == getattr(before, table), table
     for id, job in before.jobs.items():
         assert replace(cluster.state.jobs[id], mod_revision=job.mod_revision, has_inherited=False) == replace(

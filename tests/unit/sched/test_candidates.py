@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument, ResourceExhausted
+from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.candidates import distribute_evenly
 from tiflow.sched.plan.duties import next_due_ms, recalled
 from tiflow.sched.plan.explain import explain
-from tiflow.sched.plan.plan_budget import Looks
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.state.commands import (
     DrainExecutor,
@@ -143,13 +143,13 @@ def test_jobs_with_different_needs_do_not_check_all_executors_each(cluster, monk
         cluster.register(f"e{i}", slots=4, capacity={"cpu": 1_000})
     for i in range(100):
         cluster.submit(f"j{i}", count=9, resources={"cpu": 400 + i * 37 % 100})
-    looks, takes = [], Room.takes
-    monkeypatch.setattr(Room, "takes", lambda room, needs: looks.append(needs) or takes(room, needs))
+    scans, takes = [], Room.takes
+    monkeypatch.setattr(Room, "takes", lambda room, needs: scans.append(needs) or takes(room, needs))
 
     assert sum(fill(cluster).values()) == 200
     assert plan(cluster.state, cluster.now_ms, dict.fromkeys(cluster.state.executors, 4)) == []
 
-    assert len(looks) < 8_000, "a check of each executor for each job would be 20,000 in the last two plans"
+    assert len(scans) < 8_000, "a check of each executor for each job would be 20,000 in the last two plans"
 
 
 # Selectors.
@@ -213,8 +213,8 @@ def test_an_expensive_regex_does_not_block_the_leader(cluster, monkeypatch):
     regexes = OrderedDict()
     monkeypatch.setattr("tiflow.spec.selectors._regexes", regexes)
 
-    targets, looks = dict.fromkeys(cluster.state.executors, 1), Looks()
-    places = [place for _ in range(2) for place in plan(cluster.state, cluster.now_ms, targets, looks=looks)]
+    targets, scans = dict.fromkeys(cluster.state.executors, 1), ScanBudget()
+    places = [place for _ in range(2) for place in plan(cluster.state, cluster.now_ms, targets, scans=scans)]
 
     matched = sum(len(regex.known) for regex in regexes.values())
     assert 0 < matched < 400, "two plans try only a few of the 4,000 pairs of a pattern and a label"
@@ -226,10 +226,10 @@ def test_a_plan_uses_the_cached_results_of_an_expensive_regex_from_earlier_plans
     job = cluster.submit(selectors=(Selector("k", "regex", ("[ab]+7x*",)),))
     for n in range(200):
         cluster.register(f"e{n}", labels={"k": f"{'ab' * 10}{n}"})
-    looks, plans = Looks(), 1
+    scans, plans = ScanBudget(), 1
 
-    while not (places := plan(cluster.state, cluster.now_ms, dict.fromkeys(cluster.state.executors, 1), looks=looks)):
-        assert looks.cut, "not all labels were matched"
+    while not (places := plan(cluster.state, cluster.now_ms, dict.fromkeys(cluster.state.executors, 1), scans=scans)):
+        assert scans.cut, "not all labels were matched"
         plans += 1
 
     assert [(place.uid, place.executor) for place in places] == [(job.uid, "uid-e7")]

@@ -26,9 +26,9 @@ from tests.unit.sched.machine_base import KINDS, pick
 from tests.unit.sched.machine_rules import Rules
 from tiflow.sched.apply.admission import LIMITS
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.duties import next_due_ms
 from tiflow.sched.plan.explain import Explanation, explain
-from tiflow.sched.plan.plan_budget import Looks
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
 from tiflow.sched.query.tasks import job_state
@@ -89,28 +89,28 @@ class MachineTest(Rules):
     @rule(extra=st.integers(0, 6))
     def place_with_few_looks(self, extra: int) -> None:
         """Several plans with a minimal limit on looks place the same tasks as one plan without a limit."""
-        state, looks = self.machine.state, Looks(cost_max=0)
+        state, scans = self.machine.state, ScanBudget(cost_max=0)
         now_ms = max(self.now_ms, state.now_ms)
         targets = self.targets(extra)
         for _ in range(1_000):
-            places = plan(state, now_ms, targets, looks=looks)
+            places = plan(state, now_ms, targets, scans=scans)
             if places:
                 assert len(self.apply(PlaceTasks(tuple(places)))) == len(places)
-            elif not looks.cut:
+            elif not scans.cut:
                 break
         else:
             raise AssertionError("the plans never end")
         assert not plan(state, now_ms, targets)
 
-    parked: tuple[State, Looks] | None = None
+    parked: tuple[State, ScanBudget] | None = None
 
     @invariant()
     def parked_jobs_do_not_change_a_plan(self) -> None:
         state = self.machine.state
         if self.parked is None or self.parked[0] is not state:
-            self.parked = state, Looks()
+            self.parked = state, ScanBudget()
         now_ms, targets = max(self.now_ms, state.now_ms), self.targets(0)
-        assert plan(state, now_ms, targets, looks=self.parked[1]) == plan(state, now_ms, targets)
+        assert plan(state, now_ms, targets, scans=self.parked[1]) == plan(state, now_ms, targets)
 
     def without_backlog(self, reasons: dict[tuple[int, str], Explanation]) -> list[int]:
         """Return the jobs that may get no backlog although there is room, because members wait for slots."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.sched import support
-from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.state.commands import (
     FORMAT,
@@ -28,7 +28,7 @@ class Cluster(support.Cluster):
     def __init__(self) -> None:
         super().__init__()
         self.apply(SetFormat(FORMAT))
-        self.looks = Looks()
+        self.scans = ScanBudget()
         self.keys = {"known"}
         self.small = self.register("small", slots=1, capacity={"memory": 500})
         self.big = self.register("big", slots=1, labels={"k": "big"}, capacity={"memory": 10_000})
@@ -38,9 +38,9 @@ class Cluster(support.Cluster):
         placed: list[Placement] = []
         targets = {uid: executor.slots for uid, executor in self.state.executors.items()}
         while True:
-            if places := plan(self.state, self.now_ms, targets, looks=self.looks, keys=self.keys):
+            if places := plan(self.state, self.now_ms, targets, scans=self.scans, keys=self.keys):
                 placed += self.apply(PlaceTasks(tuple(places)))
-            elif not self.looks.cut:
+            elif not self.scans.cut:
                 return placed
 
 
@@ -175,5 +175,5 @@ def test_canceled_jobs_are_forgotten():
         cluster.apply(CancelJob(f"x{n}"))
     cluster.cycle()
 
-    parking = cluster.looks.parking
+    parking = cluster.scans.parking
     assert (parking.reasons, parking.lists, parking.tests) == ({}, {}, 0)

@@ -6,9 +6,9 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.sched.apply.tasks import reusable_slots
+from tiflow.sched.plan.budget import PARKED_PER_EVALUATION, ScanBudget
 from tiflow.sched.plan.duties import due, next_due_ms
 from tiflow.sched.plan.explain import explain
-from tiflow.sched.plan.plan_budget import PASSED_PER_LOOK, Looks
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.state.commands import CancelJob, ExpireExecutor, Place, PlaceTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.model import Executor, Job
@@ -226,7 +226,7 @@ def test_a_plan_does_not_exceed_the_maximum_backlog(cluster):
     places = planned(cluster, a=10_000)
 
     assert loads(places) == {"uid-a": 4_097}
-    assert len(cluster.apply(PlaceTasks(tuple(places)))) == len(places) == 2
+    assert len(cluster.apply(PlaceTasks(tuple(places)))) == len(places) == 9
 
 
 def test_a_job_of_a_million_tasks_does_not_delay_a_job_of_one(cluster):
@@ -390,11 +390,11 @@ def unplaceable(cluster: Cluster, count: int) -> list[Job]:
     return [cluster.submit(f"x{n}", selectors=(Selector("k", "eq", (str(n),)),)) for n in range(count)]
 
 
-def plan_repeatedly(cluster: Cluster, looks: Looks, plans: int, **targets: int) -> list[Place]:
+def plan_repeatedly(cluster: Cluster, scans: ScanBudget, plans: int, **targets: int) -> list[Place]:
     """Return the places of several successive plans, without applying them."""
     found: list[Place] = []
     for _ in range(plans):
-        found += plan(cluster.state, cluster.now_ms, {f"uid-{k}": n for k, n in targets.items()}, looks=looks)
+        found += plan(cluster.state, cluster.now_ms, {f"uid-{k}": n for k, n in targets.items()}, scans=scans)
     return found
 
 
@@ -402,26 +402,26 @@ def test_a_plan_has_a_limit_of_futile_looks_and_the_next_one_continues(cluster):
     unplaceable(cluster, 30)
     last = cluster.submit("last")
     cluster.register("a", slots=40)
-    looks = Looks(cost_max=PASSED_PER_LOOK + 4)  # one look, and four jobs that are parked without one
+    scans = ScanBudget(cost_max=PARKED_PER_EVALUATION + 4)  # one look, and four jobs that are parked without one
 
     for n in range(1, 7):
-        assert plan_repeatedly(cluster, looks, 1, a=40) == []
-        assert looks.cut
-        assert len(looks.parking.reasons) == 5 * n
+        assert plan_repeatedly(cluster, scans, 1, a=40) == []
+        assert scans.cut
+        assert len(scans.parking.reasons) == 5 * n
 
-    assert shares(plan_repeatedly(cluster, looks, 1, a=40)) == {last.uid: 1}
+    assert shares(plan_repeatedly(cluster, scans, 1, a=40)) == {last.uid: 1}
 
 
 def test_no_more_plans_are_needed_when_all_jobs_were_checked(cluster):
     executor = cluster.register("a", slots=31)
     for n in range(30):  # these cannot be parked, because a slot is free
         cluster.place(cluster.submit(f"x{n}", count=2, placement=PlacementPolicy(max_per_executor=1)), executor, 0, 1)
-    looks = Looks(cost_max=4 * PASSED_PER_LOOK)
+    scans = ScanBudget(cost_max=4 * PARKED_PER_EVALUATION)
 
     cuts = []
     for _ in range(8):
-        assert plan_repeatedly(cluster, looks, 1, a=31) == []
-        cuts.append(looks.cut)
+        assert plan_repeatedly(cluster, scans, 1, a=31) == []
+        cuts.append(scans.cut)
 
     assert cuts == [True] * 7 + [False]
 
@@ -429,15 +429,15 @@ def test_no_more_plans_are_needed_when_all_jobs_were_checked(cluster):
 def test_jobs_that_could_not_be_placed_before_get_their_turn_although_others_use_each_slot(cluster):
     jobs, many = unplaceable(cluster, 30), cluster.submit("many", count=10_000)
     cluster.register("a", slots=1)
-    looks = Looks(cost_max=4 * PASSED_PER_LOOK)
-    while not (places := plan_repeatedly(cluster, looks, 1, a=1)):
+    scans = ScanBudget(cost_max=4 * PARKED_PER_EVALUATION)
+    while not (places := plan_repeatedly(cluster, scans, 1, a=1)):
         pass  # the next plan continues behind the checked jobs
     (placement,) = cluster.apply(PlaceTasks(tuple(places)))
 
     cluster.register("a", slots=1, boot_id="2", labels={"k": "7"})
     placed: set[int] = set()
     for _ in range(20):
-        for placement in cluster.apply(PlaceTasks(tuple(plan_repeatedly(cluster, looks, 1, a=1)))):
+        for placement in cluster.apply(PlaceTasks(tuple(plan_repeatedly(cluster, scans, 1, a=1)))):
             placed.add(placement.uid)
             cluster.event(placement, "succeeded")
 
@@ -450,4 +450,4 @@ def test_each_priority_and_project_has_its_own_limit_of_looks(cluster):
     low = cluster.submit("low")
     cluster.register("a", slots=1)
 
-    assert shares(plan_repeatedly(cluster, Looks(cost_max=8 * PASSED_PER_LOOK), 1, a=1)) == {low.uid: 1}
+    assert shares(plan_repeatedly(cluster, ScanBudget(cost_max=8 * PARKED_PER_EVALUATION), 1, a=1)) == {low.uid: 1}

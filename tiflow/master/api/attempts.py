@@ -188,7 +188,7 @@ def _checked(data: bytes) -> list[Attempt]:
 
 
 def _lacks_steps(state: State, job: Job) -> bool:
-    return bool(state.stories[job.uid].omitted if job.uid in state.stories else job.started_at_ms)
+    return bool(state.attempt_logs[job.uid].omitted if job.uid in state.attempt_logs else job.started_at_ms)
 
 
 def _request(tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:

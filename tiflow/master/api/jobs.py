@@ -45,7 +45,7 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     UpdateJob,
 )
-from tiflow.sched.state.model import ArchivedJob, FollowUp, Job, Story
+from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
 from tiflow.security.principal import Caller
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.rules import is_generated_id
@@ -240,7 +240,7 @@ class JobService:
         state, job = await self._context.find(await self._context.read(), request.id)
         if request.index is not None:
             check_task(state, job, request.group, request.index)
-        story = state.stories.get(job.uid) or Story(job.uid)
+        story = state.attempt_logs.get(job.uid) or AttemptLog(job.uid)
         steps = steps_of(story) if request.index is None else steps_of_task(story, request.group, request.index)
         return JobStory(tuple([TaskStep(*astuple(step)) async for step in in_slices(steps)]), story.omitted)
 

@@ -1,5 +1,5 @@
 """The large values of checkpoints: on a majority of the masters before their commit, and on all of them soon after.
-See `sched.checkpoints` for when a file may be deleted."""
+See `sched.apply.checkpoints` for when a file may be deleted."""
 
 import asyncio
 import errno

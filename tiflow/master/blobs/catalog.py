@@ -31,7 +31,7 @@ class Entry(Struct, gc=False):
     spare_for: set[int] | None = field(default_factory=set)
 
 
-class Stock(Struct):
+class Inventory(Struct):
     """A holder, according to its reports."""
 
     series: str
@@ -53,7 +53,7 @@ class Lease(Struct):
 class Catalog:
     def __init__(self) -> None:
         self.entries: dict[Key, Entry] = {}
-        self.stocks: dict[str, Stock] = {}  #: by holder
+        self.inventories: dict[str, Inventory] = {}  #: by holder
         self.leases: dict[str, Lease] = {}
         self.needed_bytes: Counter[str] = Counter()  #: by project
         self._leased: Counter[str] = Counter()  #: by project
@@ -133,13 +133,13 @@ class Catalog:
 
     def _tell_holders(self, key: Key, entry: Entry) -> None:
         for holder in entry.holders:
-            self.stocks[holder].to_keep.add(key)
+            self.inventories[holder].to_keep.add(key)
 
     def discard(self, key: Key, entry: Entry) -> None:
         """Let all holders remove a blob that is not needed."""
         entry.spare_until_ms, entry.spare_for = 0, set()
         for holder in entry.holders:
-            self.stocks[holder].to_remove.add(key)
+            self.inventories[holder].to_remove.add(key)
         if not entry.holders:
             del self.entries[key]
 
@@ -149,43 +149,43 @@ class Catalog:
         entry = self.entries.get(Key(project, blob))
         return entry.holders if entry else ()
 
-    def begin_stock(self, holder: str, series: str, machine: str, now_s: float) -> Stock:
-        self.forget_stock(holder)
-        stock = self.stocks[holder] = Stock(series, machine, now_s)
-        return stock
+    def begin_inventory(self, holder: str, series: str, machine: str, now_s: float) -> Inventory:
+        self.forget_inventory(holder)
+        inventory = self.inventories[holder] = Inventory(series, machine, now_s)
+        return inventory
 
-    def forget_stock(self, holder: str) -> None:
-        if (stock := self.stocks.pop(holder, None)) is not None:
-            for key in stock.keys:
+    def forget_inventory(self, holder: str) -> None:
+        if (inventory := self.inventories.pop(holder, None)) is not None:
+            for key in inventory.keys:
                 self.entries[key].holders.discard(holder)
 
     def add_copy(self, holder: str, key: Key, spare_until_ms: int, now_s: float) -> None:
-        entry, stock = self.entry(key, now_s), self.stocks[holder]
-        if spare_until_ms > entry.spare_until_ms and key not in stock.to_keep:
+        entry, inventory = self.entry(key, now_s), self.inventories[holder]
+        if spare_until_ms > entry.spare_until_ms and key not in inventory.to_keep:
             entry.spare_until_ms, entry.spare_for = spare_until_ms, None
         if holder not in entry.holders:
             entry.holders.add(holder)
             entry.was_stored = True
-            stock.keys.add(key)
-            stock.size_bytes += key.blob.size_bytes
+            inventory.keys.add(key)
+            inventory.size_bytes += key.blob.size_bytes
 
     def remove_copy(self, holder: str, key: Key) -> None:
-        if key in (stock := self.stocks[holder]).keys:
-            stock.keys.remove(key)
-            stock.size_bytes -= key.blob.size_bytes
+        if key in (inventory := self.inventories[holder]).keys:
+            inventory.keys.remove(key)
+            inventory.size_bytes -= key.blob.size_bytes
             self.entries[key].holders.remove(holder)
 
     def take_removals(self, holder: str, lacks_bytes: int, is_surplus: Callable[[Key], bool]) -> list[Key]:
         """Return what a holder must remove, which no longer counts as a copy: garbage and, to free `lacks_bytes`,
         spare blobs, the oldest first, and then surplus copies."""
-        stock, keys = self.stocks[holder], list[Key]()
-        while stock.to_remove and len(keys) < BLOBS_PER_REQUEST:
-            key = stock.to_remove.pop()
-            if key in stock.keys and not (self.entries[key].is_needed or self.entries[key].spare_until_ms):
+        inventory, keys = self.inventories[holder], list[Key]()
+        while inventory.to_remove and len(keys) < BLOBS_PER_REQUEST:
+            key = inventory.to_remove.pop()
+            if key in inventory.keys and not (self.entries[key].is_needed or self.entries[key].spare_until_ms):
                 keys.append(key)
                 lacks_bytes -= key.blob.size_bytes
                 self.remove_copy(holder, key)
-        for key in sorted(stock.keys, key=self._worth) if lacks_bytes > 0 else ():
+        for key in sorted(inventory.keys, key=self._worth) if lacks_bytes > 0 else ():
             if lacks_bytes <= 0 or len(keys) == BLOBS_PER_REQUEST:
                 break
             if not self.entries[key].is_needed or is_surplus(key):
@@ -199,6 +199,6 @@ class Catalog:
 
     def take_times(self, holder: str) -> list[tuple[Key, int]]:
         """See `Orders.keep_until_ms`."""
-        stock = self.stocks[holder]
-        keys = [stock.to_keep.pop() for _ in range(min(len(stock.to_keep), BLOBS_PER_REQUEST))]
-        return [(key, self.entries[key].spare_until_ms) for key in keys if key in stock.keys]
+        inventory = self.inventories[holder]
+        keys = [inventory.to_keep.pop() for _ in range(min(len(inventory.to_keep), BLOBS_PER_REQUEST))]
+        return [(key, self.entries[key].spare_until_ms) for key in keys if key in inventory.keys]

@@ -52,8 +52,8 @@ class Census:
 
     def holder_bytes(self, holder: str) -> int | None:
         """Return the size of the blobs of a holder that is connected; None if unknown."""
-        stock = self._catalog.stocks.get(holder)  # an empty store sends no reports
-        return stock.size_bytes if stock else 0 if self.knows_copies else None
+        inventory = self._catalog.inventories.get(holder)  # an empty store sends no reports
+        return inventory.size_bytes if inventory else 0 if self.knows_copies else None
 
     async def count(
         self,

@@ -34,7 +34,7 @@ LINGER_S = 1.0  #: a blob is not removed sooner after its last use: a submission
 REPORTS_PER_S = 100  #: of all holders together, if nothing changes
 SILENT_S = 5.0  #: the copies of a holder do not count when its report is this late
 FORGET_S = 60.0
-STOCK_MAX = 1_000_000  #: blobs of one holder
+INVENTORY_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: in which executors find a new leader
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the same after it had no room
@@ -82,7 +82,7 @@ class BlobReplicator:
 
     @property
     def _interval_s(self) -> float:
-        return max(1.0, len(self.catalog.stocks) / REPORTS_PER_S)
+        return max(1.0, len(self.catalog.inventories) / REPORTS_PER_S)
 
     @property
     def knows_holders(self) -> bool:
@@ -94,23 +94,25 @@ class BlobReplicator:
         return not self.knows_holders and len(self._sessions) < min(2, len(self._replica.state.names))
 
     def places(self) -> Places:
-        state, stocks, sessions = self._replica.state, self.catalog.stocks, self._sessions
+        state, inventories, sessions = self._replica.state, self.catalog.inventories, self._sessions
         since_s = monotonic() - self._interval_s - SILENT_S
         live = {
-            id for id, stock in stocks.items() if stock.seen_s > since_s and (id in sessions or id in self.masters)
+            id
+            for id, inventory in inventories.items()
+            if inventory.seen_s > since_s and (id in sessions or id in self.masters)
         }
         places = {}
         for uid, session in sessions.items():
-            stock = stocks.get(uid)
+            inventory = inventories.get(uid)
             if session.machine and not (
-                session.draining or session.name in state.drains or (stock and stock.is_leaving)
+                session.draining or session.name in state.drains or (inventory and inventory.is_leaving)
             ):
-                places[uid] = Place(uid, session.machine, False, stock.size_bytes if stock else 0)
+                places[uid] = Place(uid, session.machine, False, inventory.size_bytes if inventory else 0)
         for address in self.masters:
-            stock, host = stocks.get(address), address_host(address)
+            inventory, host = inventories.get(address), address_host(address)
             guess = self._machine if address == self.masters[0] or is_loopback(host) else host
             places[address] = Place(
-                address, stock.machine if stock else guess, True, stock.size_bytes if stock else 0
+                address, inventory.machine if inventory else guess, True, inventory.size_bytes if inventory else 0
             )
         return Places(places, live)
 
@@ -125,13 +127,13 @@ class BlobReplicator:
 
     def take_report(self, report: api.ReportBlobs) -> Orders:
         catalog, holder, now_s = self.catalog, report.holder, monotonic()
-        stock = catalog.stocks.get(holder)
+        inventory = catalog.inventories.get(holder)
         if report.is_first:
-            stock = catalog.begin_stock(holder, report.series, report.machine, now_s)
-        if stock is None or stock.series != report.series:
+            inventory = catalog.begin_inventory(holder, report.series, report.machine, now_s)
+        if inventory is None or inventory.series != report.series:
             return Orders(is_known=False)
-        stock.seen_s, stock.is_leaving = now_s, report.is_leaving
-        for key, spare_until_ms in report.added if len(stock.keys) < STOCK_MAX else ():
+        inventory.seen_s, inventory.is_leaving = now_s, report.is_leaving
+        for key, spare_until_ms in report.added if len(inventory.keys) < INVENTORY_MAX else ():
             catalog.add_copy(holder, key, spare_until_ms, now_s)
         for key in report.removed:
             catalog.remove_copy(holder, key)
@@ -140,7 +142,7 @@ class BlobReplicator:
         lacks_bytes = report.lacks_bytes if now_s >= self._settled_s else 0
         places = self.places() if lacks_bytes or report.is_leaving else Places({}, ())
         remove = catalog.take_removals(holder, lacks_bytes, lambda key: places.is_safe(catalog.entries[key], holder))
-        entries = (catalog.entries[key] for key in stock.keys) if report.is_leaving else ()
+        entries = (catalog.entries[key] for key in inventory.keys) if report.is_leaving else ()
         last = sum(not places.of(one.holders) for one in entries if one.is_needed or now_s < one.touched_s + LINGER_S)
         return Orders(True, int(self._interval_s * 1e3), tuple(remove), tuple(catalog.take_times(holder)), last)
 
@@ -252,8 +254,10 @@ class BlobReplicator:
             catalog, began_s = self.catalog, monotonic()
             for id in [id for id, lease in catalog.leases.items() if lease.until_s < began_s]:
                 catalog.end_lease(id, began_s)
-            for holder in [id for id, stock in catalog.stocks.items() if stock.seen_s < began_s - FORGET_S]:
-                catalog.forget_stock(holder)
+            for holder in [
+                id for id, inventory in catalog.inventories.items() if inventory.seen_s < began_s - FORGET_S
+            ]:
+                catalog.forget_inventory(holder)
                 self._failures.pop(holder, None)
             knows_holders = self.knows_holders
             if catalog.entries or self._jobs or self.census.has_needs:

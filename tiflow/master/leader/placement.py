@@ -26,9 +26,9 @@ from tiflow.master.leader.task_times import TaskTimes
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.sched.apply.tasks import reusable_slots
+from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.locality import Holders
-from tiflow.sched.plan.plan_budget import Looks
 from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.state.commands import PlaceTasks, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
@@ -59,7 +59,7 @@ class Placer:
         self._dispatcher = dispatcher
         self._faults = faults
         self._is_paused = is_paused
-        self._looks = Looks()
+        self._scans = ScanBudget()
         self._sampler = Sampler(term.sessions)
         self._paused_until_s = 0.0  #: see PAUSE_FACTOR
         self._lock = asyncio.Lock()  #: held from planning until dispatch, since each plan builds on the previous one
@@ -112,7 +112,7 @@ class Placer:
             self.targets(),
             TASKS_PER_PLAN_MAX,
             self._backlog,
-            self._looks,
+            self._scans,
             keys=keys,
             holders=holders,
             avoided=avoided,
@@ -130,7 +130,7 @@ class Placer:
             self._dispatcher.revoke(now_ms)
             if not self._machine.state.waiting or self._is_paused():
                 return False
-            return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._looks.cut
+            return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._scans.cut
 
     async def revoke(self) -> None:
         """Tell executors which tasks to stop, without placing others."""
@@ -218,7 +218,7 @@ class Placer:
                 targets,
                 count,
                 lambda uid, group: 0,
-                self._looks,
+                self._scans,
                 ending,
                 self._dispatcher.keys,
                 self.holders,

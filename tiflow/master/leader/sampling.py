@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
 from tiflow.master.sessions.session import Session
-from tiflow.sched.plan.locality import Holders, preferred, wishes
+from tiflow.sched.plan.locality import Holders, preferences, preferred
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import UNLIMITED_UNLESS_GIVEN, room_max
@@ -51,7 +51,7 @@ def near_data(holders: Holders, groups: Iterable[tuple[Job, Group]]) -> Iterator
     with_data = ((job, group, spec) for job, group in groups if (spec := group_spec(job, group)).attachments)
     for job, group, spec in islice(with_data, SAMPLE_MAX):
         tasks = range(group.cursor, group.count)[:SAMPLE_MAX]
-        yield from preferred(wishes(holders, job.spec.project, spec.attachments, [tasks]))
+        yield from preferred(preferences(holders, job.spec.project, spec.attachments, [tasks]))
 
 
 def waiting_groups(state: State) -> Iterator[tuple[Job, Group]]:

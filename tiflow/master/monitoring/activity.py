@@ -39,7 +39,7 @@ class Activity:
             return
         self._revision = draft.state.revision
         period = self._period(draft.state.wall_ms)
-        for step in draft.steps:
+        for step in draft.attempt_events:
             if step.details[0] == "succeeded":
                 period.succeeded += step.stop - step.start
             elif step.details[0] == "failed":

@@ -109,16 +109,18 @@ async def write_executor_groups(
 
 
 def write_data(page: MetricsPage, state: State, blobs: BlobReplicator) -> None:
-    census, stocks = blobs.census, blobs.catalog.stocks
+    census, inventories = blobs.census, blobs.catalog.inventories
     if not census.knows_copies:
         return
     page.gauge("tiflow_data_blobs_at_risk", "Needed blobs with too few copies, or none", census.counts, "state")
-    sizes = {("master", address): stocks[address].size_bytes for address in blobs.masters if address in stocks}
-    executors = (one for uid in stocks if (one := state.executors.get(uid)) and one.alive)
-    for executor in nlargest(HOLDERS_SHOWN_MAX, executors, key=lambda one: stocks[one.uid].size_bytes):
-        sizes["executor", executor.name] = stocks[executor.uid].size_bytes
+    sizes = {
+        ("master", address): inventories[address].size_bytes for address in blobs.masters if address in inventories
+    }
+    executors = (one for uid in inventories if (one := state.executors.get(uid)) and one.alive)
+    for executor in nlargest(HOLDERS_SHOWN_MAX, executors, key=lambda one: inventories[one.uid].size_bytes):
+        sizes["executor", executor.name] = inventories[executor.uid].size_bytes
     page.gauge("tiflow_data_holder_bytes", "Data in the store of a master or an executor", sizes, "kind", "holder")
-    page.gauge("tiflow_data_stored_bytes", "Data in all stores", sum(one.size_bytes for one in stocks.values()))
+    page.gauge("tiflow_data_stored_bytes", "Data in all stores", sum(one.size_bytes for one in inventories.values()))
 
 
 def write_metadata(page: MetricsPage, status: Mapping[str, Any]) -> None:

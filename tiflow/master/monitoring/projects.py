@@ -11,6 +11,7 @@ from typing import Final
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.tables import Tables
 from tiflow.sched.state.model import JOB_TERMINAL
 from tiflow.spec.model import DEFAULT_PROJECT
 
@@ -44,7 +45,7 @@ class ProjectMetrics:
         counts.active_at_ms = now_ms
         return counts
 
-    def _assign_labels(self, state: State) -> None:
+    def _assign_labels(self, state: Tables) -> None:
         labeled, before_ms = self._labeled, state.now_ms - IDLE_MS
         idle = [name for name, one in labeled.items() if one.active_at_ms < before_ms and name not in state.usage]
         sizes = dict.fromkeys(self._unlabeled, 0)
@@ -58,7 +59,7 @@ class ProjectMetrics:
                 del labeled[idle.pop()]
             labeled[name] = ProjectCounts(state.now_ms)
 
-    def write_counters(self, page: MetricsPage, state: State) -> None:
+    def write_counters(self, page: MetricsPage, state: Tables) -> None:
         self._assign_labels(state)
         projects = (self._labeled | {OTHER: self._other}).items()
         jobs = {(end, name): count for name, one in projects for end, count in one.jobs.items()}
@@ -68,7 +69,7 @@ class ProjectMetrics:
         waits = {name: one.wait for name, one in projects}
         page.histogram("tiflow_task_wait_seconds", "Time from ready to placed", waits, "project")
 
-    def write_gauges(self, page: MetricsPage, state: State) -> None:
+    def write_gauges(self, page: MetricsPage, state: Tables) -> None:
         waiting = {name: state.usage_of(name).waiting for name in self._labeled}
         waiting[OTHER] = sum(one.waiting for one in state.usage.values()) - sum(waiting.values())
         page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", waiting, "project")

@@ -15,6 +15,7 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
 from tiflow.sched.state import commands
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.tables import Tables
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, group_spec, job_state
 from tiflow.sched.state.tables import GroupKey
@@ -84,7 +85,7 @@ class WorkMetrics:
                 self.projects.of(job.spec.project, state.now_ms).wait.observe(wait_ms / 1_000, tasks)
                 self.activity.count_wait(state.wall_ms, wait_ms, tasks)
 
-    def _wait_ms(self, state: State, job: Job, placement: Placement) -> int | None:
+    def _wait_ms(self, state: Tables, job: Job, placement: Placement) -> int | None:
         """Return how long the tasks of a new placement were ready; None: unknown."""
         key = placement.uid, placement.group
         if placement.attempt > 1 or (job.spec.durable and placement.group != MASTER_GROUP):
@@ -100,7 +101,7 @@ class WorkMetrics:
 
     def _count_events(self, draft: Draft, command: commands.TaskEvents) -> None:
         state = draft.state
-        for step in draft.steps:
+        for step in draft.attempt_events:
             if (outcome := step.details[0]) in self._attempts:
                 self._attempts[outcome] += step.stop - step.start
         for event in command.events:
@@ -120,7 +121,7 @@ class WorkMetrics:
         self._count_lost(draft, "shutdown" if command.goodbye else "expired")
 
     def _count_lost(self, draft: Draft, reason: str) -> None:
-        tasks = sum(step.stop - step.start for step in draft.steps if step.details[0] == "lost")
+        tasks = sum(step.stop - step.start for step in draft.attempt_events if step.details[0] == "lost")
         self._lost[reason] += tasks
         self._attempts["lost"] += tasks
 
@@ -160,7 +161,7 @@ class WorkMetrics:
             waiting = ((new.uid, group.name) for group in draft.groups_of(new) if group.waiting)
             self._ready_at_ms.update(dict.fromkeys(waiting, state.now_ms))
 
-    def write(self, page: MetricsPage, state: State) -> None:
+    def write(self, page: MetricsPage, state: Tables) -> None:
         self.projects.write_counters(page, state)
         page.counter("tiflow_tasks_placed_total", "Attempts that were placed", self._placed)
         page.counter("tiflow_task_attempts_total", "Attempts that have ended", self._attempts, "outcome")

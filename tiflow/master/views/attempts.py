@@ -1,6 +1,6 @@
-"""Merges the attempts in the story of a job with those that executors have measured. Pure functions, for a thread.
+"""Merges the attempts in the attempt log of a job with those that executors have measured. Pure functions.
 
-The story decides how an attempt has ended: an executor may have finished one that was already counted as lost.
+The attempt log decides how an attempt has ended: an executor may have finished one that was already counted as lost.
 """
 
 from bisect import bisect_left
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tiflow.sched.state.attempt_log import steps_of
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, Story
+from tiflow.sched.state.model import AttemptLog, Job
 from tiflow.spec.attempts import Attempt
 from tiflow.spec.views import TaskInfo
 
@@ -39,7 +39,7 @@ def replicated(state: State, job: Job, task: tuple[str, int] | None = None) -> l
         Attempt(
             s.executor, s.group, s.start, s.stop - s.start, s.attempt, s.kind, None, None, s.at_ms, reason=s.reason
         )
-        for s in steps_of(state.stories.get(job.uid) or Story(job.uid))
+        for s in steps_of(state.attempt_logs.get(job.uid) or AttemptLog(job.uid))
         if s.executor
     ]
     placed, started = (_Index(one for one in steps if one.outcome == kind) for kind in ("placed", "started"))

@@ -7,7 +7,7 @@ from itertools import islice
 
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, ResultRow, Story, progress
+from tiflow.sched.state.model import AttemptLog, Job, ResultRow, progress
 from tiflow.spec.attempts import ErrorGroup, JobErrors
 
 ROWS_MAX = 50_000  #: about a second
@@ -34,7 +34,7 @@ def job_errors(state: State, job: Job) -> JobErrors:
     failed = list(islice(rows, ROWS_MAX))
     names = {uid: one.name for uid, one in state.executors.items()}
     if forgotten := {(row.group, row.start): row.executor for row in failed if row.executor not in names}:
-        steps = last_steps(state.stories.get(job.uid) or Story(job.uid), forgotten)
+        steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), forgotten)
         names |= {forgotten[task]: step.executor for task, step in steps.items()}
     errors = grouped(failed, names, state.limits.error_chars_later)
     return JobErrors(errors, progress(groups).failed + job.dropped_failed - sum(one.count for one in errors))

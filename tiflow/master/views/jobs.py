@@ -13,7 +13,8 @@ from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Executor, Group, Job, JobState, ResultRow, Story, job_state
+from tiflow.sched.state.tables import Tables
+from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState, ResultRow, job_state
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import Step
 from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
@@ -23,7 +24,7 @@ UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has 
 _decode_info = msgpack.Decoder(JobInfo).decode
 
 
-def job_info(state: State, job: Job) -> JobInfo:
+def job_info(state: Tables, job: Job) -> JobInfo:
     job = state.jobs.get(job.id, job)
     return info_of(job, state.groups_of(job))
 
@@ -114,7 +115,7 @@ def newly_placed(groups: Iterable[Group], sent: dict[str, int]) -> tuple[Placed,
     return new
 
 
-def new_executors(state: State, uid: int, sent: set[str]) -> tuple[str, ...]:
+def new_executors(state: Tables, uid: int, sent: set[str]) -> tuple[str, ...]:
     """Return the addresses of executors that have tasks of the job and are not in `sent`, and add them to it."""
     new = {placement.executor for placement in state.placements_of(uid)} - sent
     sent |= new
@@ -139,7 +140,7 @@ def check_rows_kept(job: Job, row: int) -> None:
         )
 
 
-def first_error(state: State, job: Job) -> str:
+def first_error(state: Tables, job: Job) -> str:
     """Return the error of the first task that has finally failed; "" if there is none."""
     failed = (
         state.results.of_group(job.uid, one.name, failed_only=True) for one in state.groups_of(job) if one.failed
@@ -148,14 +149,14 @@ def first_error(state: State, job: Job) -> str:
     return min(first)[1].error if first else ""
 
 
-def last_failure(state: State, job: Job) -> str:
+def last_failure(state: Tables, job: Job) -> str:
     """Describe the newest attempt of a running job that has failed; "" if there is none among its recent steps."""
-    story = state.stories.get(job.uid) or Story(job.uid)
+    story = state.attempt_logs.get(job.uid) or AttemptLog(job.uid)
     failed = [step for step in steps_of(replace(story, blocks=story.blocks[-1:])) if step.kind == "failed"]
     return f"attempt {failed[-1].attempt} failed: {failed[-1].reason}" if failed else ""
 
 
-def ended_info(state: State, number: int, row: ResultRow) -> Ended:
+def ended_info(state: Tables, number: int, row: ResultRow) -> Ended:
     """Return the view of a result row, with the address of the executor that has its large results."""
     executor = state.executors.get(row.executor)
     # a later incarnation of the executor uses the same directory and still has the results
@@ -177,7 +178,7 @@ def ended_info(state: State, number: int, row: ResultRow) -> Ended:
     )
 
 
-def open_steps(state: State, job: Job, steps: Iterable[Step]) -> dict[int, tuple[str, int]]:
+def open_steps(state: Tables, job: Job, steps: Iterable[Step]) -> dict[int, tuple[str, int]]:
     """Return `StepPage.states`."""
     found: dict[int, tuple[str, int]] = {}
     tasks: dict[str, list[Tasks]] = {}  #: by group
@@ -192,7 +193,7 @@ def open_steps(state: State, job: Job, steps: Iterable[Step]) -> dict[int, tuple
     return found
 
 
-def check_task(state: State, job: Job, group: str, index: int) -> None:
+def check_task(state: Tables, job: Job, group: str, index: int) -> None:
     """Raise NotFound if the job does not have this task."""
     if (job.uid, group) not in state.groups:
         names = ", ".join(group.name for group in state.groups_of(job)[:20])
@@ -204,7 +205,7 @@ def check_task(state: State, job: Job, group: str, index: int) -> None:
         )
 
 
-def executor_info(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> ExecutorInfo:
+def executor_info(state: Tables, executor: Executor, session: Session | None, now_ms: Millis) -> ExecutorInfo:
     """Return the view of an executor. `now_ms` is log time."""
     drain = state.drains.get(executor.name)
     failures = state.failures.get(executor.name)
@@ -241,7 +242,7 @@ def executor_info(state: State, executor: Executor, session: Session | None, now
     )
 
 
-def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> str:
+def trouble_of(state: Tables, executor: Executor, session: Session | None, now_ms: Millis) -> str:
     """See `ExecutorInfo.trouble`."""
     if session is None or not executor.alive:
         return "has no session with the leader" if executor.alive else ""
@@ -250,7 +251,7 @@ def trouble_of(state: State, executor: Executor, session: Session | None, now_ms
     return session.unhealthy or session.stuck
 
 
-def executor_state(state: State, executor: Executor, session: Session | None) -> str:
+def executor_state(state: Tables, executor: Executor, session: Session | None) -> str:
     if not executor.alive:
         return "gone"
     drained = executor.name in state.drains

@@ -15,7 +15,7 @@ from tiflow.sched.query.grid import chunks_of, grid, ranges_in
 from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Executor, Job, Story, TaskState, group_spec
+from tiflow.sched.state.model import AttemptLog, Executor, Job, TaskState, group_spec
 from tiflow.spec.counting import has_more_values
 from tiflow.spec.items import item_text, items_slice
 from tiflow.spec.model import Command, GroupSpec, Python
@@ -57,7 +57,7 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     specs = {row.name: group_spec(job, row) for row in groups}
     ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
     rows = newest_rows(state, job, ended)
-    steps = last_steps(state.stories.get(job.uid) or Story(job.uid), ended)
+    steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), ended)
     page = []
     for ranges in found:
         items = item_texts(specs[ranges.group], ranges.start, ranges.stop)

@@ -1,0 +1,20 @@
+"""The replicated state machine: one handler for each command of the Raft log.
+
+Start at `machine.HANDLERS`, which maps each command to its handler. `machine.Machine.apply` takes these steps:
+
+1. The handler reads the state and writes its changes to a draft, or raises an error that becomes the reply.
+2. `settle` adds the consequences: it releases groups (`dependencies`), ends jobs, and starts their `follow_ups`.
+3. `job_events` appends the reported events to the histories of the jobs, and `archive` adds changes to the archive.
+4. The draft is committed as a whole.
+
+A handler must give the same result on every master, so it depends only on the state and the command. Each command
+must also be safe to repeat, because a caller retries when it does not know the outcome. `admission` is the exception
+in this package: it validates commands on the leader before they are logged, and `machine` never calls it.
+
+The handlers, by subject:
+
+- Jobs: `jobs`, `submissions`, `retry`, and `tasks` for the placement and the end of tasks.
+- Kinds of jobs: `pools`, `members` for long-running jobs, and `steps` and `step_retry` for durable jobs.
+- The cluster: `executors`, `failures`, `projects`, `schedules` and `access`.
+- Storage: `checkpoints`, `prune`, `archive` and `unarchive`.
+"""

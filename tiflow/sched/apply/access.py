@@ -16,7 +16,6 @@ from tiflow.sched.state.commands import (
     RevokeToken,
     UseToken,
 )
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
     AccessToken,
@@ -26,6 +25,7 @@ from tiflow.sched.state.model import (
     Secret,
     group_spec,
 )
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import SECRET_FILE
 
 HOUR_HAS_PASSED = "the first hour of the cluster has passed"
@@ -126,7 +126,7 @@ def delete_secret(draft: Draft, command: DeleteSecret) -> None:
     draft.access = replace(draft.access, secrets=others)
 
 
-def secrets_of(state: State, project: str, sources: Iterable[str]) -> list[Secret]:
+def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secret]:
     """Return the stored secrets that a job of this project names. Raises PermissionDenied and NotFound."""
     names = [name for name in sources if not name.startswith(SECRET_FILE)]
     for name in names:
@@ -144,7 +144,7 @@ def secret_sources(job: Job, group: Group) -> dict[str, str]:
     return (job.spec.groups[0] if job.spec.framework else group_spec(job, group)).secrets
 
 
-def missing_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
+def missing_secret(state: Tables, job: Job, group: Group, keys: Container[str] | None) -> str:
     """Return why the tasks of a group must wait for a secret; "": they need not. `keys` are the ids of the leader's
     keys; None: it has all. After a restore, a secret or its key may come later than the jobs."""
     if not (name := awaited_secret(state, job, group, keys)):
@@ -158,7 +158,7 @@ def missing_secret(state: State, job: Job, group: Group, keys: Container[str] | 
     )
 
 
-def awaited_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
+def awaited_secret(state: Tables, job: Job, group: Group, keys: Container[str] | None) -> str:
     """Return the name of the secret that `missing_secret` reports, or ""."""
     for name in secret_sources(job, group).values():
         if name.startswith(f"{job.spec.project}/") and not is_usable(state, name, keys):
@@ -166,7 +166,7 @@ def awaited_secret(state: State, job: Job, group: Group, keys: Container[str] | 
     return ""
 
 
-def is_usable(state: State, name: str, keys: Container[str] | None) -> bool:
+def is_usable(state: Tables, name: str, keys: Container[str] | None) -> bool:
     """Whether a secret exists, and the leader has its key."""
     secret = state.access.secrets.get(name)
     return secret is not None and (keys is None or secret.key_id in keys)

@@ -51,9 +51,9 @@ from tiflow.sched.state.commands import (
     UpdateJob,
     WriteCheckpoints,
 )
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import (
@@ -77,7 +77,7 @@ LIMITS = ClusterLimits()
 _Command = TypeVar("_Command", bound=AnyCommand)
 
 
-def admit(state: State, command: _Command) -> _Command:
+def admit(state: Tables, command: _Command) -> _Command:
     """Check a command, and return it with the size of its spec, so that `apply` need not measure it. A command that
     was admitted before is returned unchanged.
 
@@ -103,7 +103,7 @@ def _check_sent(groups: tuple[GroupSpec, ...]) -> None:
             raise InvalidField("files", "have not been sent; submit the job file with a client, or clone the job")
 
 
-def spec_to_check(state: State, command: AnyCommand) -> JobSpec | GroupSpec | None:
+def spec_to_check(state: Tables, command: AnyCommand) -> JobSpec | GroupSpec | None:
     """Return the spec that `admit` would check, which is the only part of it that can take long."""
     if type(command) not in _CHECKS or getattr(command, "spec_bytes", False):
         return None
@@ -151,14 +151,14 @@ _ENDING = {
 }
 
 
-def _submit_job(state: State, command: SubmitJob) -> SubmitJob:
+def _submit_job(state: Tables, command: SubmitJob) -> SubmitJob:
     check_fields(command)
     size = _check_new(command.spec)
     _check_secrets(state, command.spec)
     return replace(command, spec_bytes=size)
 
 
-def _check_secrets(state: State, spec: JobSpec) -> None:
+def _check_secrets(state: Tables, spec: JobSpec) -> None:
     """Report a wrong name at once. What counts is the same check when a task is assigned."""
     for group in all_groups(spec):
         if group.secrets:
@@ -176,18 +176,18 @@ def _check_new(spec: JobSpec) -> int:
     return size
 
 
-def _update_job(state: State, command: UpdateJob) -> UpdateJob:
+def _update_job(state: Tables, command: UpdateJob) -> UpdateJob:
     job = state.job_of(command.uid)
     if job is None or not job.spec.framework:
         return command  # `apply` rejects it
     return replace(command, spec_bytes=check_job(replace(job.spec, groups=(command.master,))))
 
 
-def _restore_job(_state: State, command: RestoreJob) -> RestoreJob:
+def _restore_job(_state: Tables, command: RestoreJob) -> RestoreJob:
     return command if command.spec is None else replace(command, spec_bytes=check_job(command.spec))
 
 
-def _add_group(state: State, command: AddGroup) -> AddGroup:
+def _add_group(state: Tables, command: AddGroup) -> AddGroup:
     if isinstance(command.group.work, Framework):
         raise InvalidField("type", "only the job master of a framework job can start workers")
     if getattr(command.group.work, "durable", False):
@@ -208,7 +208,7 @@ def _check_added(group: GroupSpec) -> int:
     return check_size(group)
 
 
-def _start_workers(state: State, command: StartWorkers) -> StartWorkers:
+def _start_workers(state: Tables, command: StartWorkers) -> StartWorkers:
     size, group = _check_added(command.group), command.group
     if group.name == MASTER_GROUP:
         raise InvalidField("name", "is reserved for the job master; use another name", group.name)
@@ -220,7 +220,7 @@ def _start_workers(state: State, command: StartWorkers) -> StartWorkers:
     return replace(command, spec_bytes=size)
 
 
-def _record_steps(state: State, command: RecordSteps) -> RecordSteps:
+def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
     begin, group, child = command.begin, command.group, command.child
     if (placement := state.placements.get(command.placement)) is None:
         return RecordSteps(command.placement)  # `apply` ignores it
@@ -251,11 +251,11 @@ def _record_steps(state: State, command: RecordSteps) -> RecordSteps:
     return command
 
 
-def _ask_once(state: State, command: AskOnce) -> AskOnce:
+def _ask_once(state: Tables, command: AskOnce) -> AskOnce:
     return replace(command, command=admit(state, command.command))
 
 
-def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
+def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
     if not command.spec.durable:  # a deployed function can be started by its name, so it needs no times
@@ -279,13 +279,13 @@ def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
     return replace(command, spec_bytes=size)
 
 
-def _trigger_schedule(state: State, command: TriggerSchedule) -> TriggerSchedule:
+def _trigger_schedule(state: Tables, command: TriggerSchedule) -> TriggerSchedule:
     check_fields(command)
     schedule = state.schedules.get(command.name)
     return command if schedule is None else replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)))
 
 
-def _fire_schedule(state: State, command: FireSchedule) -> FireSchedule:
+def _fire_schedule(state: Tables, command: FireSchedule) -> FireSchedule:
     """Store an error in the command, and so in the schedule: there is no caller that would receive it."""
     schedule = state.schedules.get(command.name)
     if schedule is None or not command.job_id or command.failure:
@@ -296,7 +296,7 @@ def _fire_schedule(state: State, command: FireSchedule) -> FireSchedule:
         return replace(command, items={}, failure=str(error)[:ERROR_CHARS_MAX])
 
 
-def _register_executor(_state: State, command: RegisterExecutor) -> RegisterExecutor:
+def _register_executor(_state: Tables, command: RegisterExecutor) -> RegisterExecutor:
     check_fields(command)
     for key, value in command.labels.items():
         check_id("labels", key)
@@ -305,12 +305,12 @@ def _register_executor(_state: State, command: RegisterExecutor) -> RegisterExec
     return command
 
 
-def _check_fields(_state: State, command: _Command) -> _Command:
+def _check_fields(_state: Tables, command: _Command) -> _Command:
     check_fields(command)
     return command
 
 
-_CHECKS: dict[type, Callable[[State, Any], Any]] = {
+_CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     AddGroup: _add_group,
     AskOnce: _ask_once,
     DrainExecutor: _check_fields,

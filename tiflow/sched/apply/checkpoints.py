@@ -10,9 +10,9 @@ from typing import Final
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import WriteCheckpoints
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import MASTERS, Saved
+from tiflow.sched.state.tables import Tables
 
 GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
 #: Holders that the leader uses; real names have no spaces. COPIED writes the checkpoints of the job that this one
@@ -47,7 +47,7 @@ def write_checkpoints(draft: Draft, command: WriteCheckpoints) -> None:
     draft.files_from = max(state.files_from, command.files_from)
 
 
-def is_garbage(state: State, file: str) -> bool:
+def is_garbage(state: Tables, file: str) -> bool:
     """Whether no checkpoint has this file, now or later."""
     return file < state.files_from and file not in state.checkpoints.files
 
@@ -58,7 +58,7 @@ def replaced(holder: str, attempt: int, current: int) -> FailedPrecondition:
     return FailedPrecondition(f"attempt {attempt} of the {member} has been replaced by attempt {current}")
 
 
-def _raise_fence(state: State, command: WriteCheckpoints) -> dict[str, int | None]:
+def _raise_fence(state: Tables, command: WriteCheckpoints) -> dict[str, int | None]:
     known, holder = state.checkpoints.of(command.uid).fences, command.holder
     if command.attempt < known.get(holder, 0):
         raise replaced(holder, command.attempt, known[holder])
@@ -72,7 +72,7 @@ def _raise_fence(state: State, command: WriteCheckpoints) -> dict[str, int | Non
     return fences | {holder: command.attempt}
 
 
-def _is_removed(state: State, uid: int, holder: str) -> bool:
+def _is_removed(state: Tables, uid: int, holder: str) -> bool:
     """Whether the holder is a worker whose group is gone. It cannot write, so it needs no fence."""
     name, separator, position = holder.rpartition(GROUP_SEPARATOR)
     if not separator or "/" not in name or not state.jobs[state.job_ids[uid]].spec.framework:
@@ -81,7 +81,7 @@ def _is_removed(state: State, uid: int, holder: str) -> bool:
     return group is None or str(group.position) != position
 
 
-def _check_limits(state: State, uid: int, values: dict[str, Saved | None]) -> None:
+def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None]) -> None:
     job, limits = state.checkpoints.of(uid), state.limits
     old = [job.values[key] for key in values if key in job.values]
     new = [saved for saved in values.values() if saved is not None]

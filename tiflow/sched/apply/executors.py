@@ -1,17 +1,18 @@
-"""Handlers that register, expire and drain executors."""
+"""Handlers that register, expire and drain executors, and the handler for holds."""
 
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
 from tiflow.sched.apply.failures import record_crash
 from tiflow.sched.apply.tasks import lose_placement
-from tiflow.sched.state.commands import DrainExecutor, ExpireExecutor, RegisterExecutor, UndrainExecutor
-from tiflow.sched.state.commit import State
+from tiflow.sched.state.commands import DrainExecutor, ExpireExecutor, RegisterExecutor, SetHold, UndrainExecutor
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
     Drain,
     Executor,
+    Hold,
 )
+from tiflow.sched.state.tables import Tables
 
 REPLACED = "its process was replaced by another one"
 
@@ -99,7 +100,17 @@ def undrain_executor(draft: Draft, command: UndrainExecutor) -> None:
     draft.drains[command.name] = None
 
 
-def _check_known(state: State, name: str) -> None:
+def set_hold(draft: Draft, command: SetHold) -> None:
+    """Begin, extend or count down a hold, during which executors keep their tasks without a leader."""
+    old = draft.hold or Hold(0, 0)
+    if not command.counts_down:
+        # never shorter: executors already have the leases of the old hold
+        draft.hold = Hold(draft.state.revision, max(old.left_ms, command.left_ms), command.masters or old.masters)
+    elif command.counts_down == old.revision:
+        draft.hold = replace(old, left_ms=min(old.left_ms, command.left_ms)) if command.left_ms else None
+
+
+def _check_known(state: Tables, name: str) -> None:
     if name not in state.names and all(state.executors[uid].name != name for uid in state.dead):
         raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
 

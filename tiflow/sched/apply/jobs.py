@@ -22,7 +22,6 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     TriggerSchedule,
 )
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, JobEventKind
 from tiflow.sched.state.model import (
@@ -35,6 +34,7 @@ from tiflow.sched.state.model import (
     Submission,
     job_state,
 )
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import JobSpec, Millis
 
 Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
@@ -65,7 +65,7 @@ def id_is_taken(job_id: str) -> AlreadyExists:
     return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job when it has ended")
 
 
-def check_room(state: State, job_id: str, spec_bytes: int) -> None:
+def check_room(state: Tables, job_id: str, spec_bytes: int) -> None:
     """Raise ResourceExhausted if the state has no room for another job."""
     if len(state.jobs) >= state.limits.jobs_max:
         raise ResourceExhausted(
@@ -134,7 +134,7 @@ def new_groups(job: Job) -> Iterator[Group]:
         yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
 
 
-def check_specs(state: State, what: str, more_bytes: int) -> None:
+def check_specs(state: Tables, what: str, more_bytes: int) -> None:
     """Raise ResourceExhausted, which names the limit and the remedy, if the specs of all jobs would become too large:
     masters keep them in memory and in each snapshot. `what`: the new job, group or schedule, for the error."""
     most = state.limits.specs_bytes_max
@@ -198,7 +198,7 @@ def delete_job(draft: Draft, command: DeleteJob) -> None:
     draft.deleted_jobs.append(job)
 
 
-def check_deletions(state: State, count: int) -> None:
+def check_deletions(state: Tables, count: int) -> None:
     """Raise ResourceExhausted if there is no room for the notes of more deletions."""
     if len(state.deleted) + count > (most := state.limits.deleted_max):
         raise ResourceExhausted(
@@ -239,7 +239,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     if job.spec.on_lost_result == "fail":
         unset_succeeded(draft, (job.uid, row.group), command.index)
         draft.results[command.uid, command.row] = _with_rerun(row, rerun | bit)
-        _add_lost_step(draft, job, row, bit, again=False)
+        _log_lost_results(draft, job, row, bit, again=False)
         _fail_after_loss(draft, job, row, command.index)
         return
     _run_again(draft, job, command.row, bit)
@@ -253,7 +253,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
                 _run_again(draft, job, number, bits)
 
 
-def runs_again(state: State, command: RerunLost) -> bool:
+def runs_again(state: Tables, command: RerunLost) -> bool:
     """Whether an earlier command has already handled the loss of this result."""
     row = state.results.get((command.uid, command.row))
     return row is not None and bitsets.has_bit(row.rerun_bits, max(0, command.index - row.start))
@@ -283,7 +283,7 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
     group = draft.group(key)
     assert group is not None, f"row {number} of job {job.id} has no group"
     draft.results[job.uid, number] = _with_rerun(row, row.rerun_bits | bits)
-    _add_lost_step(draft, job, row, bits, again=True)
+    _log_lost_results(draft, job, row, bits, again=True)
     for start, stop in runs(bits, row.start):
         for index in range(start, stop):
             unset_succeeded(draft, key, index)
@@ -294,8 +294,8 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
         draft.add_event(job.uid, JobEvent("rerun"))
 
 
-def _add_lost_step(draft: Draft, job: Job, row: ResultRow, bits: int, *, again: bool) -> None:
-    draft.add_steps(
+def _log_lost_results(draft: Draft, job: Job, row: ResultRow, bits: int, *, again: bool) -> None:
+    draft.log_attempts(
         job.uid, list(runs(bits, row.start)), ("result-lost", row.group, row.attempt, row.executor, "", again)
     )
 
@@ -331,7 +331,7 @@ def close_job(draft: Draft, job: Job) -> None:
         draft.add_event(job.uid, JobEvent("failing", job.failure))
     for group in draft.groups_of(job):
         key = (job.uid, group.name)
-        _add_canceled_steps(draft, group, job.failure)
+        _log_canceled_tasks(draft, group, job.failure)
         draft.groups[key] = replace(group, closed=True)
         draft.closed.append(key)
     # retries that this command has drafted; others are deleted when it is committed
@@ -339,16 +339,16 @@ def close_job(draft: Draft, job: Job) -> None:
     draft.touched[job.uid] = None
 
 
-def _add_canceled_steps(draft: Draft, group: Group, why: str) -> None:
-    """Add steps for the waiting tasks of a group that is being closed."""
+def _log_canceled_tasks(draft: Draft, group: Group, why: str) -> None:
+    """Log the cancellation of the waiting tasks of a group that is being closed."""
     if group.closed or group.was_skipped:
         return
     key = (group.uid, group.name)
-    draft.add_steps(group.uid, fresh_runs(draft.state, group), ("canceled", group.name, 0, "", why, False))
+    draft.log_attempts(group.uid, fresh_runs(draft.state, group), ("canceled", group.name, 0, "", why, False))
     for index in sorted(draft.state.retries.get(key, ())):
         if (retry := draft.retry(key, index)) is not None:
             details = ("canceled", group.name, retry.attempt - 1, "", why, False)
-            draft.add_steps(group.uid, [(retry.index, retry.stop)], details)
+            draft.log_attempts(group.uid, [(retry.index, retry.stop)], details)
 
 
 def _set_paused(draft: Draft, job: Job, reason: str, *, paused: bool) -> None:
@@ -360,11 +360,12 @@ def _set_paused(draft: Draft, job: Job, reason: str, *, paused: bool) -> None:
         draft.groups[job.uid, group.name] = group  # `commit` then updates the queues, which depend on `paused`
 
 
-def find_job(state: State, job_id: str, uid: int) -> Job:
+def find_job(state: Tables, job_id: str, uid: int) -> Job:
     """Return a job. Raises NotFound. If `uid` is 0, any job with this id is returned."""
     job = state.jobs.get(job_id)
     if job is None or uid not in (0, job.uid):
-        raise NotFound(f"job {job_id}{f' with uid {uid}' if uid else ''} not found; `tiflow job list` lists the jobs")
+        name = f"{job_id} with uid {uid}" if uid else job_id
+        raise NotFound(f"job {name} not found; `tiflow job list` lists the jobs")
     return job
 
 

@@ -27,8 +27,13 @@ from tiflow.sched.apply.access import (
 )
 from tiflow.sched.apply.archive import add_archive_changes, delete_archived, import_jobs, set_storage
 from tiflow.sched.apply.checkpoints import write_checkpoints
-from tiflow.sched.apply.executors import drain_executor, expire_executor, register_executor, undrain_executor
-from tiflow.sched.apply.hold import set_hold
+from tiflow.sched.apply.executors import (
+    drain_executor,
+    expire_executor,
+    register_executor,
+    set_hold,
+    undrain_executor,
+)
 from tiflow.sched.apply.job_events import append_events, note_build
 from tiflow.sched.apply.jobs import (
     cancel_job,

@@ -11,10 +11,10 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, No
 from tiflow.sched.apply.jobs import check_specs, close_job
 from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
 from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers, UpdateJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Job, Retry, job_state
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
 
 
@@ -95,8 +95,8 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
     if (retry := draft.retry((job.uid, MASTER_GROUP), 0)) is not None:
         due_at_ms = min(retry.due_at_ms, state.now_ms)
         draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, due_at_ms=due_at_ms, failures=0)
-    for group in state.groups_of(job)[1:] if stands_still else ():
-        if not group.succeeded:
+    for group in state.groups_of(job)[1:]:
+        if stands_still and not group.succeeded:
             revoke(draft, (job.uid, group.name), 0, group.count, force=False)
             job = _remove_ended(draft, job, group.name)
     spec = replace(job.spec, groups=(command.master,))
@@ -113,7 +113,10 @@ def end_with_master(draft: Draft, job: Job) -> Job:
         job = replace(job, done=True, sealed=True)
     elif master.failed:
         error = _error(draft, job)
-        job = replace(job, failure=error or "failed" if job.spec.durable else f"its job master failed: {error}")
+        if job.spec.durable:
+            job = replace(job, failure=error or "failed")
+        else:
+            job = replace(job, failure=f"its job master failed: {error}")
     else:
         return job
     close_job(draft, job)
@@ -126,7 +129,7 @@ def _error(draft: Draft, job: Job) -> str:
     return next((row.error for row in rows), "")
 
 
-def _framework_job(state: State, uid: int) -> Job:
+def _framework_job(state: Tables, uid: int) -> Job:
     job = state.job_of(uid)
     if job is None:
         raise NotFound(f"job with uid {uid} not found")
@@ -135,7 +138,7 @@ def _framework_job(state: State, uid: int) -> Job:
     return job
 
 
-def _check_attempt(state: State, uid: int, attempt: int) -> Job:
+def _check_attempt(state: Tables, uid: int, attempt: int) -> Job:
     """Return the job if this attempt of its job master is running. Otherwise raise FailedPrecondition, or NotFound if
     there is no such job."""
     job = _framework_job(state, uid)

@@ -10,10 +10,9 @@ from tiflow.sched.apply.projects import check_tasks_quota
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import AddGroup, CancelTasks, CloseGroups
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
-from tiflow.sched.state.tables import GroupKey
+from tiflow.sched.state.tables import GroupKey, Tables
 from tiflow.spec.model import GroupSpec
 
 
@@ -28,9 +27,10 @@ def add_group(draft: Draft, command: AddGroup) -> Job:
         return job
     if not job.takes_groups:
         status = job_state(job, state.groups_of(job))
-        raise FailedPrecondition(
-            f"job {job.id} takes no more groups: it is {status}" + f" ({job.failure})" * bool(job.failure)
-        )
+        message = f"job {job.id} takes no more groups: it is {status}"
+        if job.failure:
+            message += f" ({job.failure})"
+        raise FailedPrecondition(message)
     if command.number != job.added + 1:
         raise FailedPrecondition(
             f"number = {command.number}: must be {job.added + 1}, the next group of job {job.id}"
@@ -93,7 +93,7 @@ def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], .
     return revoke(draft, (command.uid, command.group), command.start, command.stop, force=command.force)
 
 
-def revoked_ranges(state: State, key: GroupKey, start: int, stop: int) -> tuple[tuple[int, int], ...]:
+def revoked_ranges(state: Tables, key: GroupKey, start: int, stop: int) -> tuple[tuple[int, int], ...]:
     """Return the ranges of the tasks in [start, stop) of a group that have ended as canceled."""
     group = state.groups.get(key)
     named = _by_chunk(start, min(stop, group.count if group else 0))
@@ -120,7 +120,7 @@ def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -
     draft.groups[key] = replace(group, revoked=group.revoked + count)
     draft.touched[group.uid] = None
     ranges = tuple(_joined(waiting))
-    draft.add_steps(group.uid, ranges, ("canceled", group.name, 0, "", "", False))
+    draft.log_attempts(group.uid, ranges, ("canceled", group.name, 0, "", "", False))
     return ranges
 
 

@@ -2,9 +2,9 @@
 
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.state.commands import DeleteProject, SetProject
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Project
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec
 
@@ -36,7 +36,7 @@ def delete_project(draft: Draft, command: DeleteProject) -> None:
     draft.projects[command.name] = None
 
 
-def check_quotas(state: State, spec: JobSpec) -> None:
+def check_quotas(state: Tables, spec: JobSpec) -> None:
     """Raise ResourceExhausted, with quota and usage, if the job would exceed a quota of its project, and NotFound if
     the project does not exist."""
     name = spec.project
@@ -52,7 +52,7 @@ def check_quotas(state: State, spec: JobSpec) -> None:
     check_tasks_quota(state, name, max(sum(group.count for group in one.groups) for one in all_specs(spec)))
 
 
-def check_tasks_quota(state: State, name: str, tasks: int, owner: str = "the job") -> None:
+def check_tasks_quota(state: Tables, name: str, tasks: int, owner: str = "the job") -> None:
     """Raise ResourceExhausted, with quota and usage, if `tasks` more waiting tasks would exceed the quota."""
     project, usage = state.project(name), state.usage_of(name)
     if project.tasks_max and usage.waiting + tasks > project.tasks_max:

@@ -10,7 +10,6 @@ from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import PruneJobs, RestoreJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
     JOB_TERMINAL,
@@ -24,6 +23,7 @@ from tiflow.sched.state.model import (
     job_state,
 )
 from tiflow.sched.state.result_table import ResultTable, RowKey
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
@@ -37,7 +37,7 @@ ARCHIVE_ROWS_MAX, ARCHIVE_BYTES_MAX, ARCHIVE_SPECS_BYTES_MAX = 20_000, 4 << 20, 
 
 
 def prunable(
-    state: State, persisted: int, wall_ms: Millis, retention_ms: Millis, without: Collection[int] = ()
+    state: Tables, persisted: int, wall_ms: Millis, retention_ms: Millis, without: Collection[int] = ()
 ) -> PruneJobs | None:
     """Return the command that removes what the database has at revision `persisted`; None: nothing can be removed.
     `without`: uids of jobs that are not completely in the database."""
@@ -149,7 +149,7 @@ def _without_arguments(spec: GroupSpec) -> GroupSpec:
     return replace(spec, work=work, items=())
 
 
-def archive_of(state: State, job: Job) -> State:
+def archive_of(state: Tables, job: Job) -> Tables:
     """Return a state that contains only this job, for the archive. O(groups, chunks and blocks of rows)."""
     archive = state.copy_of(job)
     if state.format < WHOLE_ARCHIVE_FORMAT:
@@ -160,14 +160,14 @@ def archive_of(state: State, job: Job) -> State:
     return archive
 
 
-def is_whole(archive: State) -> bool:
+def is_whole(archive: Tables) -> bool:
     """Whether an archive certainly has all of its job."""
     (job,) = archive.jobs.values()
     has_rows = not job.result_rows or (job.uid, job.result_rows - 1) in archive.results
     return archive.format >= WHOLE_ARCHIVE_FORMAT or (has_rows and job.added_bytes <= ARCHIVE_SPECS_BYTES_MAX)
 
 
-def _shorten(archive: State, job: Job) -> None:
+def _shorten(archive: Tables, job: Job) -> None:
     """Apply the limits of older releases, which store an archive in a single row."""
     room = ARCHIVE_SPECS_BYTES_MAX
     for key, group in archive.groups.items():

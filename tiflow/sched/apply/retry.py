@@ -54,9 +54,12 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     for group in groups:
         waits = group.held or group.was_skipped  # its dependencies are checked again, even if other tasks are named
         named = command.group in ("", group.name)
-        ranges = ((0, group.count),) if waits or (named and not command.tasks) else command.tasks if named else ()
+        ranges = command.tasks if named else ()
+        if waits or (named and not command.tasks):
+            ranges = ((0, group.count),)
         changed = _run_again(draft, group, ranges, without_stopped=job.spec.framework)
-        again += 0 if waits else changed.waiting
+        if not waits:
+            again += changed.waiting
         if changed.waiting or waits:
             changed = replace(changed, held=bool(group_spec(job, group).after))
         draft.groups[job.uid, group.name] = changed

@@ -17,10 +17,10 @@ from tiflow.sched.state.commands import (
     RewindSchedule,
     TriggerSchedule,
 )
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.sched.state.model import ArchivedJob, Job, Schedule
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import JobSpec, Millis
 
 PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
@@ -60,12 +60,9 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         names = ("created_at_ms", "last_at_ms", "outcome", "runs", "archived_runs", "follow_up")
         kept = {name: getattr(known, name) for name in names}
         is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, command.paused)
-        times = (
-            {"next_at_ms": known.next_at_ms, "handled_ms": known.handled_ms}
-            if is_same
-            else {"handled_ms": handled_ms}
-        )
-        schedule = replace(schedule, **kept, **times)
+        schedule = replace(schedule, handled_ms=handled_ms, **kept)
+        if is_same:
+            schedule = replace(schedule, next_at_ms=known.next_at_ms, handled_ms=known.handled_ms)
     draft.schedules[command.name] = schedule
     return schedule
 
@@ -133,7 +130,9 @@ def rewind_schedule(draft: Draft, command: RewindSchedule) -> bool:
 
 def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
     """Return the first time of the schedule from `at_ms` on that has not had its run; 0 for 0."""
-    for start_ms, stop_ms in schedule.handled_ms if at_ms else ():
+    if not at_ms:
+        return 0
+    for start_ms, stop_ms in schedule.handled_ms:
         if start_ms <= at_ms < stop_ms:
             at_ms = stop_ms
     return at_ms
@@ -152,7 +151,7 @@ def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Mil
     return tuple(periods)
 
 
-def runs_of(state: State, schedule: Schedule) -> list[Job | ArchivedJob]:
+def runs_of(state: Tables, schedule: Schedule) -> list[Job | ArchivedJob]:
     """Return the runs that a schedule keeps, oldest first."""
     archived = {run.uid: run for run in schedule.archived_runs}
     return [run for uid in schedule.runs if (run := state.job_of(uid) or archived.get(uid)) is not None]
@@ -167,7 +166,7 @@ def set_archived_run(draft: Draft, uid: int, run: ArchivedJob | None) -> None:
             draft.schedules[name] = replace(schedule, archived_runs=runs)
 
 
-def active_runs(state: State, schedule: Schedule) -> list[Job]:
+def active_runs(state: Tables, schedule: Schedule) -> list[Job]:
     """Return the runs that have not ended, oldest first."""
     runs = (state.job_of(uid) for uid in schedule.runs)
     return [run for run in runs if run is not None and not run.ended_at_ms]
@@ -233,7 +232,7 @@ def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
     return replace(schedule, runs=(*kept, job.uid))
 
 
-def _find(state: State, name: str) -> Schedule:
+def _find(state: Tables, name: str) -> Schedule:
     schedule = state.schedules.get(name)
     if schedule is None:
         raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")

@@ -15,10 +15,10 @@ from tiflow.sched.apply.pools import drop_groups
 from tiflow.sched.apply.projects import check_quotas
 from tiflow.sched.apply.steps import end_of
 from tiflow.sched.state.commands import RetryTasks
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Ended, Job, Retry
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.steps import SLEEP, TIMEOUT, Step
 
@@ -44,7 +44,7 @@ def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
     return draft.jobs[job.id]
 
 
-def repeated_steps(state: State, uid: int) -> Iterator[Step]:
+def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
     """Yield the steps of a job that a retry repeats."""
     steps, last = state.steps.of(uid), end_of(state, uid)
     has_raised = last and last.outcome and last.outcome.error
@@ -79,7 +79,8 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
             )
         else:
             draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))
-            children += [child] if child.closed else []
+            if child.closed:
+                children.append(child)
     for number, _ in state.results.of_group(uid, MASTER_GROUP):
         draft.results[uid, number] = None
     draft.ended[uid, MASTER_GROUP, 0] = Ended()

@@ -14,9 +14,9 @@ from tiflow.sched.apply.jobs import close_job, find_job, start_job
 from tiflow.sched.apply.pools import drop_groups, insert_group
 from tiflow.sched.apply.tasks import backoff_ms
 from tiflow.sched.state.commands import EndTimers, RecordSteps, SendSignal, SuspendJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, decode_results
 from tiflow.spec.steps import ANY, END, SIGNAL, TIMED_OUT, Outcome, Step, StepSpec
 
@@ -139,7 +139,7 @@ def _master(draft: Draft, uid: int) -> Group:
     return master
 
 
-def _excess(state: State, job: Job) -> str:
+def _excess(state: Tables, job: Job) -> str:
     """Return why a job may have no more steps; "": it may."""
     limits, steps = state.limits, state.steps.of(job.uid)
     if len(steps.steps) >= limits.job_steps_max:
@@ -163,7 +163,7 @@ def suspend_job(draft: Draft, command: SuspendJob) -> bool:
     return True
 
 
-def has_ended(state: State, uid: int, awaits: int, after: int) -> bool:
+def has_ended(state: Tables, uid: int, awaits: int, after: int) -> bool:
     """Whether the wait of a job master is over. See `StepRequest` for the arguments."""
     steps = state.steps.of(uid)
     return steps.order > after if awaits == ANY else awaits not in steps.open
@@ -249,7 +249,7 @@ def end_in_parent(draft: Draft, job: Job) -> None:
         end_step(draft, uid, number, Outcome.of_error(error))
 
 
-def end_of(state: State, uid: int) -> Step | None:
+def end_of(state: Tables, uid: int) -> Step | None:
     """Return the step END of a job. Only timers end after it."""
     for step in reversed(state.steps.of(uid).steps.values()):
         if step.spec.kind == END:

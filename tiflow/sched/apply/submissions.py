@@ -9,8 +9,8 @@ Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), section 6.3.
 import re
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Submission
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
 
 _NUMBERED = re.compile(r"([0-9a-f]{32})#([0-9]{1,15})")  #: see `ids.submission_token`
@@ -22,7 +22,7 @@ def parse_token(token: str) -> tuple[str, int]:
     return (found[1], int(found[2])) if found else (token, 0)
 
 
-def repeated(state: State, job_id: str, token: str, token_at_ms: Millis, *, any_id: bool) -> Submission | None:
+def repeated(state: Tables, job_id: str, token: str, token_at_ms: Millis, *, any_id: bool) -> Submission | None:
     """Return the earlier submission of this job with this token; None: there was none. `any_id`: the leader has
     chosen the id, so it may differ.
 

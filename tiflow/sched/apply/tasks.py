@@ -13,12 +13,11 @@ from tiflow.sched.apply.failures import record_failed_start, record_success
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import lowest, runs
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
 from tiflow.sched.state.room import Room, blocked_max, room_max
-from tiflow.sched.state.tables import ChunkKey, GroupKey
+from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
 from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, GroupSpec, Millis, RetryPolicy
 
 
@@ -54,7 +53,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     return tuple(accepted)
 
 
-def _with_uid(state: State, command: PlaceTasks) -> tuple[Place, ...]:
+def _with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
     if not command.job_id:
         return command.places
     job = state.jobs.get(command.job_id)
@@ -66,7 +65,7 @@ def _with_uid(state: State, command: PlaceTasks) -> tuple[Place, ...]:
 class _Limits:
     """The remaining resources of executors, and tasks per executor, while the parts of a plan are accepted."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: Tables) -> None:
         self._state = state
         self._rooms: dict[str, Room] = {}
         self._held: dict[GroupKey, dict[str, int]] = {}  #: by group and executor: number of placed tasks
@@ -116,7 +115,7 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         whole = bits == named
         end = _END_HANDLERS.get(event.kind)
         if event.kind == "started" and bits & ~placement.started:
-            _add_steps(draft, placement, bits & ~placement.started, "started")
+            _log_attempts(draft, placement, bits & ~placement.started, "started")
             draft.placements[placement.id] = replace(placement, started=placement.started | bits)
         elif end is None or not bits or (event.results and not whole):
             ignored += 1
@@ -126,7 +125,7 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
     return ignored
 
 
-def reusable_slots(state: State, command: TaskEvents) -> int:
+def reusable_slots(state: Tables, command: TaskEvents) -> int:
     """Return how many slots that the command will free can be used by a plan that is made before it is applied.
 
     Such a plan does not know the state after the command: retries and released groups may have a higher priority than
@@ -205,7 +204,7 @@ def lose_placement(draft: Draft, placement: Placement, executor: Executor, reaso
     assert job is not None, f"placement {placement.id} has no job"
     retry = group_spec(job, group).retry
     again = not group.closed and not (often and retry.attempts != 0)
-    _add_steps(draft, placement, bits, "lost", reason, again=again)
+    _log_attempts(draft, placement, bits, "lost", reason, again=again)
     if group.closed or not bits:
         return
     if not again:
@@ -251,7 +250,7 @@ def _collect_bits(bits_of: Callable[[int], int], start: int, stop: int) -> int:
     return bits & bitsets.full(stop - start)
 
 
-def fresh_runs(state: State, group: Group) -> Iterator[tuple[int, int]]:
+def fresh_runs(state: Tables, group: Group) -> Iterator[tuple[int, int]]:
     """Yield the ranges [start, stop) of tasks of a group that were neither placed nor revoked."""
     if not group.revoked:
         yield group.cursor, group.count
@@ -276,7 +275,7 @@ def backoff_ms(policy: RetryPolicy, uid: int, index: int, attempt: int, failures
 # ---- placement
 
 
-def _takes(state: State, executor: Executor, place: Place) -> bool:
+def _takes(state: Tables, executor: Executor, place: Place) -> bool:
     return (
         executor.alive
         and executor.name not in state.drains
@@ -330,18 +329,18 @@ def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
     )
     draft.next_placement += 1
     draft.placements[placement.id] = placement
-    _add_steps(draft, placement, left, "placed")
+    _log_attempts(draft, placement, left, "placed")
     attempts = max(group.attempts, place.attempt)
     draft.groups[key] = replace(group, cursor=cursor, running=group.running + left.bit_count(), attempts=attempts)
     return placement
 
 
-def _add_steps(
+def _log_attempts(
     draft: Draft, placement: Placement, bits: int, kind: str, reason: str = "", *, again: bool = False
 ) -> None:
-    """Add an event of these tasks of a placement to the story of the job."""
+    """Add an event of these tasks of a placement to the attempt log of the job."""
     details = (kind, placement.group, placement.attempt, placement.executor, reason, again)
-    draft.add_steps(placement.uid, runs(bits, placement.start), details)
+    draft.log_attempts(placement.uid, runs(bits, placement.start), details)
 
 
 _NO_LOSSES: tuple[str, ...] = ()
@@ -390,7 +389,7 @@ def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: b
     group = replace(group, running=group.running - bits.bit_count(), revoked=group.revoked + gone.bit_count())
     draft.groups[key] = group
     if gone:
-        _add_steps(draft, placement, gone, "canceled")
+        _log_attempts(draft, placement, gone, "canceled")
         for chunk, mask in _chunks(placement, gone):
             ended = draft.chunk((*key, chunk))
             draft.ended[(*key, chunk)] = replace(ended, revoked=ended.revoked | mask)
@@ -405,7 +404,7 @@ def _succeeded(draft: Draft, placement: Placement, bits: int, event: TaskEvent) 
     for chunk, mask in _chunks(placement, bits):
         ended = draft.chunk((*key, chunk))
         draft.ended[(*key, chunk)] = replace(ended, succeeded=ended.succeeded | mask)
-    _add_steps(draft, placement, bits, "succeeded")
+    _log_attempts(draft, placement, bits, "succeeded")
     if draft.state.failures:
         record_success(draft, draft.state.executors[placement.executor])
     if event.results:
@@ -429,11 +428,11 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
     if event.exit_code == NOT_STARTED:
         record_failed_start(draft, draft.state.executors[placement.executor], group, error)
     if again:
-        _add_steps(draft, placement, again, "failed", error, again=True)
+        _log_attempts(draft, placement, again, "failed", error, again=True)
         wait_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, failures)
         _add_retries(draft, placement, again, draft.state.now_ms + wait_ms, failures, placement.lost_on)
     if again != bits:
-        _add_steps(draft, placement, bits & ~again, "failed", error)
+        _log_attempts(draft, placement, bits & ~again, "failed", error)
         _fail(draft, placement, bits & ~again, error, event)
 
 
@@ -448,7 +447,7 @@ def _returned(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -
     """Make tasks wait again that an executor returned or killed on request, which is no failure. In a closed group
     they are canceled."""
     group, bits = _remove_tasks(draft, placement, bits)
-    _add_steps(draft, placement, bits, event.kind, again=not group.closed)
+    _log_attempts(draft, placement, bits, event.kind, again=not group.closed)
     if not group.closed:
         job = draft.job(placement.uid)
         assert job is not None, f"placement {placement.id} has no job"

@@ -15,16 +15,16 @@ from tiflow.sched.apply.jobs import check_room, id_is_taken
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import MASTERS, WHOLE_ARCHIVE_FORMAT, Ended, Saved
 from tiflow.sched.state.result_table import numbered
+from tiflow.sched.state.tables import Tables
 
 PART_BYTES, PART_RECORDS = 512 << 10, 500
 
 
 def unarchive_commands(
-    archive: State, checkpoints: Sequence[Saved], *, has_checkpoints: bool = False
+    archive: Tables, checkpoints: Sequence[Saved], *, has_checkpoints: bool = False
 ) -> list[UnarchiveJob]:
     """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints.
     `has_checkpoints`: whether it has any, wherever they are stored."""
@@ -35,14 +35,14 @@ def unarchive_commands(
     )
     last = UnarchiveJob(
         job.uid,
-        story=archive.stories.get(job.uid),
+        attempt_log=archive.attempt_logs.get(job.uid),
         job=replace(job, has_inherited=job.has_inherited or bool(job.from_uid and is_copied)),
         is_counted=archive.format >= WHOLE_ARCHIVE_FORMAT,
     )
     return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive, checkpoints), last])]
 
 
-def _parts(uid: int, archive: State, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
+def _parts(uid: int, archive: Tables, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
     limits = (lambda record: len(msgpack.encode(record))), PART_BYTES, PART_RECORDS
     ended = (
         (name, chunk, tuple(map(bitsets.to_bytes, astuple(sets)))) for (_, name, chunk), sets in archive.ended.items()

@@ -1,0 +1,19 @@
+"""The policy of the leader: functions that read the state and decide what should happen next.
+
+Nothing here is replicated. The leader proposes the results as commands, and the handlers check them again.
+
+`planner.plan` decides where waiting tasks run. It orders jobs by priority, divides the slots between projects by
+weight (`shares`), and uses these modules:
+
+- `candidates` finds the executors that suit a group of tasks, and spreads the tasks over them.
+- `locality` prefers the executors that already have the data of a task.
+- `lost_tasks` keeps tasks away from the executors on which they were lost.
+- `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
+
+The other modules answer related questions:
+
+- `explain`: why do the tasks of this job wait? It uses the same conditions as `candidates`.
+- `duties`: which commands are due, for example because a deadline has passed, and when is the next one due?
+- `rebalance`: which workers of long-running jobs should move to another executor?
+- `scaling`: how many executors does the waiting work need?
+"""

@@ -23,7 +23,7 @@ Holders: TypeAlias = Callable[[str, Blob], Iterable[str]]
 Share: TypeAlias = tuple[Executor, int]  #: with its number of tasks
 
 
-class Wish(NamedTuple):
+class Preference(NamedTuple):
     """The preferred executors of some tasks in a row."""
 
     tasks: int
@@ -34,8 +34,10 @@ def no_holders(project: str, blob: Blob) -> Iterable[str]:
     return ()
 
 
-def wishes(holders: Holders, project: str, attachments: Sequence[Attachment], ranges: Iterable[range]) -> list[Wish]:
-    """Return the wishes of the first tasks in these ranges, in their order; empty if no task has any."""
+def preferences(
+    holders: Holders, project: str, attachments: Sequence[Attachment], ranges: Iterable[range]
+) -> list[Preference]:
+    """Return the preferences of the first tasks in these ranges, in their order; empty if no task has any."""
     indexes = list(islice(chain.from_iterable(ranges), TASKS_MAX))
     start, stop = min(indexes, default=0), max(indexes, default=0) + 1
     largest = nlargest(ATTACHMENTS_MAX, (one for one in attachments if one.is_for(start, stop)), key=_size)
@@ -45,8 +47,10 @@ def wishes(holders: Holders, project: str, attachments: Sequence[Attachment], ra
     def blobs_of(index: int) -> set[Blob]:
         return set(islice((one.blob for one in largest if one.is_for(index, index + 1)), BLOBS_MAX))
 
-    found = [Wish(len(list(alike)), _tiers(holders, project, blobs)) for blobs, alike in groupby(indexes, blobs_of)]
-    return found if any(wish.tiers for wish in found) else []
+    found = [
+        Preference(len(list(alike)), _tiers(holders, project, blobs)) for blobs, alike in groupby(indexes, blobs_of)
+    ]
+    return found if any(preference.tiers for preference in found) else []
 
 
 def _size(attachment: Attachment) -> int:
@@ -65,23 +69,23 @@ def _tiers(holders: Holders, project: str, blobs: Iterable[Blob]) -> list[list[s
     return [tiers[size] for size in sorted(tiers, reverse=True)]
 
 
-def preferred(found: Iterable[Wish]) -> Iterator[str]:
+def preferred(found: Iterable[Preference]) -> Iterator[str]:
     """Yield the uids of the preferred executors."""
-    return (uid for wish in found for tier in wish.tiers for uid in tier)
+    return (uid for preference in found for tier in preference.tiers for uid in tier)
 
 
-def allocate_near(candidates: Candidates, demand: Demand, count: int, found: Sequence[Wish]) -> list[Share]:
+def allocate_near(candidates: Candidates, demand: Demand, count: int, found: Sequence[Preference]) -> list[Share]:
     """Like `Candidates.allocate`, but the shares are in the order of the tasks, so an executor may have several.
-    `found`: the wishes of the first of the `count` tasks."""
+    `found`: the preferences of the first of the `count` tasks."""
     if demand.constraint.pack or demand.even or demand.policy.spread_over:  # the policy of the job comes first
         return candidates.allocate(demand, count)
-    # all wishes come first, so that no other task takes their slots
-    granted = [_grant(candidates, demand, wish) for wish in found]
+    # all preferences come first, so that no other task takes their slots
+    granted = [_grant(candidates, demand, preference) for preference in found]
     others = candidates.allocate(demand, count - sum(map(_total, granted)))[::-1]
     shares: list[Share] = []
-    for wish, near in zip(found, granted, strict=True):
+    for preference, near in zip(found, granted, strict=True):
         shares += near
-        left = wish.tasks - _total(near)
+        left = preference.tasks - _total(near)
         while left and others:
             executor, share = others.pop()
             if share > left:
@@ -91,10 +95,10 @@ def allocate_near(candidates: Candidates, demand: Demand, count: int, found: Seq
     return shares + others[::-1]
 
 
-def _grant(candidates: Candidates, demand: Demand, wish: Wish) -> list[Share]:
+def _grant(candidates: Candidates, demand: Demand, preference: Preference) -> list[Share]:
     shares: list[Share] = []
-    for uids in wish.tiers:
-        if left := min(wish.tasks, ALIKE_MAX) - _total(shares):
+    for uids in preference.tiers:
+        if left := min(preference.tasks, ALIKE_MAX) - _total(shares):
             shares += candidates.allocate_among(uids, demand, left)
     return shares
 

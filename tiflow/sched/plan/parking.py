@@ -2,8 +2,8 @@
 
 A job that can get no slot is *parked*. Each of its waiting groups waits for one of these:
 
-- Room on the executors that suit it. Jobs that wait for the same `Vacancy` are in one list, whatever their selectors.
-  A plan tests the vacancy once, and reads the list only while there is such room.
+- Room on the executors that suit it. Jobs with the same `SlotNeed` are in one list, whatever their selectors.
+  A plan tests this need once, and reads the list only while there is such room.
 - An executor that suits it, or a secret. All jobs are unparked when an executor registers or such a secret comes.
 - The time of its next retry. Then the job is unparked.
 
@@ -27,29 +27,29 @@ from tiflow.sched.state.room import Needs, Room
 from tiflow.sched.state.tables import QueueKey
 from tiflow.spec.model import GroupSpec, Millis, Selector
 
-TESTS_MAX = 30_000  #: tests of executors per plan for all vacancies, about 10 ms; jobs with others are not parked
-TESTS_PER_VACANCY = 20  #: what a vacancy costs apart from its executors
+TESTS_MAX = 30_000  #: tests of executors per plan for all slot needs, about 10 ms; jobs with others are not parked
+TESTS_PER_SLOT_NEED = 20  #: what a slot need costs apart from its executors
 #: Needs are rounded down to the fewest of these significant bits with which they still do not fit. So jobs with
-#: slightly different needs wait for the same vacancy.
+#: slightly different needs share one `SlotNeed`.
 NEED_BITS = (1, 4, 7, 64)
 STALE_RETRIES_MAX = 1_000
 
 
-class Vacancy(Struct, frozen=True):
-    """A free slot with at least these resources, on one of these executors."""
+class SlotNeed(Struct, frozen=True):
+    """The need for a free slot with at least these resources, on one of these executors."""
 
     executors: frozenset[str]  #: uids
     needs: Needs
 
 
-#: sorted job uids by the vacancy for which they wait; None: the jobs that are not parked
-Lists: TypeAlias = dict[Vacancy | None, list[int]]
+#: sorted job uids by the slot that they need; None: the jobs that are not parked
+Lists: TypeAlias = dict[SlotNeed | None, list[int]]
 
 
 class Reason(Struct, frozen=True):
-    """What a parked job waits for. Without vacancies, its tasks fit in no backlog either."""
+    """What a parked job waits for. Without slot needs, its tasks fit in no backlog either."""
 
-    vacancies: frozenset[Vacancy]
+    slot_needs: frozenset[SlotNeed]
     secrets: frozenset[str]
     retry_at_ms: Millis | None
 
@@ -97,18 +97,18 @@ class Parking:
         lists = self.lists[key]
         self._remove(lists, uid)
         self.reasons[uid] = reason
-        for vacancy in reason.vacancies:
-            if vacancy not in lists:
-                lists[vacancy] = []
-                self.tests += TESTS_PER_VACANCY + len(vacancy.executors)
-            insort(lists[vacancy], uid)
+        for slot_need in reason.slot_needs:
+            if slot_need not in lists:
+                lists[slot_need] = []
+                self.tests += TESTS_PER_SLOT_NEED + len(slot_need.executors)
+            insort(lists[slot_need], uid)
         self._secrets |= reason.secrets
         if reason.retry_at_ms is not None:
             heappush(self._retries, (reason.retry_at_ms, uid, key))
 
     def fits_nowhere(self, uid: int) -> bool:
         """Whether it is certain that no task of the job can be placed, not even in a backlog."""
-        return (reason := self.reasons.get(uid)) is not None and not reason.vacancies
+        return (reason := self.reasons.get(uid)) is not None and not reason.slot_needs
 
     def _unpark(self, state: State, key: QueueKey, uid: int) -> None:
         if (lists := self.lists.get(key)) is None:
@@ -122,14 +122,14 @@ class Parking:
 
     def _remove(self, lists: Lists, uid: int) -> None:
         reason = self.reasons.pop(uid, None)
-        for vacancy in (None,) if reason is None else reason.vacancies:
-            uids = lists[vacancy]
+        for slot_need in (None,) if reason is None else reason.slot_needs:
+            uids = lists[slot_need]
             at = bisect_left(uids, uid)
             if uids[at : at + 1] == [uid]:
                 del uids[at]
-            if vacancy is not None and not uids:
-                del lists[vacancy]
-                self.tests -= TESTS_PER_VACANCY + len(vacancy.executors)
+            if slot_need is not None and not uids:
+                del lists[slot_need]
+                self.tests -= TESTS_PER_SLOT_NEED + len(slot_need.executors)
 
 
 class PlanParking:
@@ -153,19 +153,19 @@ class PlanParking:
         self._rooms = rooms
         self._steps = steps
         self._suitable: dict[tuple[tuple[Selector, ...], Needs], frozenset[str]] = {}
-        self._missing: set[Vacancy] = set()  #: known not to exist; rooms only become smaller
+        self._missing: set[SlotNeed] = set()  #: known to be unmet; rooms only become smaller
         self._parked: list[tuple[QueueKey, int, Reason]] = []
 
     def open_lists(self, key: QueueKey, queue: list[int]) -> Lists:
         """Return the jobs of a queue that may get a slot."""
         lists = self._parking.lists.get(key) or {None: queue}
-        return {vacancy: uids for vacancy, uids in lists.items() if self._exists(vacancy)}
+        return {slot_need: uids for slot_need, uids in lists.items() if self._is_met(slot_need)}
 
     def in_order(self, lists: Lists, first: int) -> Iterator[int]:
-        """Yield jobs by uid, from `first` on, and then those before it. A list ends when its vacancy is filled."""
+        """Yield jobs by uid, from `first` on, and then those before it. A list ends when no slot meets its need."""
         if len(lists) == 1:
             return rotated(lists[None], first)
-        parts = (self._while_it_exists(vacancy, uids, first) for vacancy, uids in lists.items())
+        parts = (self._while_it_is_met(slot_need, uids, first) for slot_need, uids in lists.items())
         return (uid for uid, _ in groupby(merge(*parts, key=lambda uid: (uid < first, uid))))
 
     def park(self, key: QueueKey, uid: int) -> bool:
@@ -174,7 +174,7 @@ class PlanParking:
         if reason is None:
             return False
         known = self._parking.lists.get(key, ())
-        if self._parking.tests > TESTS_MAX and any(vacancy not in known for vacancy in reason.vacancies):
+        if self._parking.tests > TESTS_MAX and any(slot_need not in known for slot_need in reason.slot_needs):
             return False
         self._parked.append((key, uid, reason))
         return True
@@ -186,21 +186,21 @@ class PlanParking:
 
     def _reason(self, uid: int) -> Reason | None:
         state, job = self._state, self._state.jobs[self._state.job_ids[uid]]
-        vacancies, secrets, times_ms = [], [], []
+        slot_needs, secrets, times_ms = [], [], []
         for name in state.waiting[uid]:
             group = state.groups[uid, name]
             if secret := awaited_secret(state, job, group, self._keys):
                 secrets.append(secret)
             elif not group.fresh and (due := state.due.get((uid, name))) and due[0][0] > self._now_ms:
                 times_ms.append(due[0][0])
-            elif (vacancy := self._missing_vacancy(group_spec(job, group))) is None:
+            elif (slot_need := self._unmet_need(group_spec(job, group))) is None:
                 return None
-            elif vacancy.executors:
-                vacancies.append(vacancy)
-        return Reason(frozenset(vacancies), frozenset(secrets), min(times_ms, default=None))
+            elif slot_need.executors:
+                slot_needs.append(slot_need)
+        return Reason(frozenset(slot_needs), frozenset(secrets), min(times_ms, default=None))
 
-    def _missing_vacancy(self, spec: GroupSpec) -> Vacancy | None:
-        """Return a vacancy that the tasks need and that does not exist; None: they may get a slot."""
+    def _unmet_need(self, spec: GroupSpec) -> SlotNeed | None:
+        """Return a need of the tasks that no free slot meets; None: they may get a slot."""
         needs = tuple(spec.resources.items())
         executors = self._suitable.get((spec.selectors, needs))
         if executors is None:
@@ -212,23 +212,23 @@ class PlanParking:
                 return None
             self._suitable[spec.selectors, needs] = executors
         for bits in NEED_BITS:
-            vacancy = Vacancy(executors, tuple((name, _rounded_down(need, bits)) for name, need in needs))
-            if not self._exists(vacancy):
-                return vacancy
+            slot_need = SlotNeed(executors, tuple((name, _rounded_down(need, bits)) for name, need in needs))
+            if not self._is_met(slot_need):
+                return slot_need
         return None
 
-    def _exists(self, vacancy: Vacancy | None) -> bool:
-        if vacancy is None:
+    def _is_met(self, slot_need: SlotNeed | None) -> bool:
+        if slot_need is None:
             return True
-        if vacancy not in self._missing:
-            rooms = filter(None, map(self._with_slots.get, vacancy.executors))
-            if any(room.slots and room.takes(vacancy.needs) for room in rooms):
+        if slot_need not in self._missing:
+            rooms = filter(None, map(self._with_slots.get, slot_need.executors))
+            if any(room.slots and room.takes(slot_need.needs) for room in rooms):
                 return True
-            self._missing.add(vacancy)
+            self._missing.add(slot_need)
         return False
 
-    def _while_it_exists(self, vacancy: Vacancy | None, uids: list[int], first: int) -> Iterator[int]:
-        return takewhile(lambda _: self._exists(vacancy), rotated(uids, first))
+    def _while_it_is_met(self, slot_need: SlotNeed | None, uids: list[int], first: int) -> Iterator[int]:
+        return takewhile(lambda _: self._is_met(slot_need), rotated(uids, first))
 
     @cached_property
     def _with_slots(self) -> dict[str, Room]:
@@ -236,7 +236,7 @@ class PlanParking:
 
     @cached_property
     def _all(self) -> Candidates:
-        """All alive executors: those that are full, drained or disconnected can have a vacancy later."""
+        """All alive executors: those that are full, drained or disconnected can have a free slot later."""
         state = self._state
         return Candidates([Room.of(state, one, 0) for one in state.executors.values() if one.alive], self._steps)
 

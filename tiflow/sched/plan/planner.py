@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input
 from tiflow.sched.apply.tasks import fresh_runs
+from tiflow.sched.plan.budget import EVALUATIONS_MAX, PARKED_PER_EVALUATION, STEPS_MAX, Scan, ScanBudget
 from tiflow.sched.plan.candidates import (
     Candidates,
     Constraint,
@@ -38,10 +39,9 @@ from tiflow.sched.plan.candidates import (
     rooms,
     workers_by_kind,
 )
-from tiflow.sched.plan.locality import Holders, Share, Wish, allocate_near, no_holders, wishes
+from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, no_holders, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.parking import PlanParking, rotated
-from tiflow.sched.plan.plan_budget import LOOKS_MAX, PASSED_PER_LOOK, STEPS_MAX, Looks, Walk
 from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
@@ -64,7 +64,7 @@ def plan(
     targets: Mapping[str, int],
     budget: int = 10_000,
     depth: Depth = lambda uid, group: UNLIMITED,
-    looks: Looks | None = None,
+    scans: ScanBudget | None = None,
     ending: Mapping[str, int] = NOTHING_ENDS,
     keys: Container[str] | None = None,
     holders: Holders = no_holders,
@@ -72,7 +72,7 @@ def plan(
 ) -> list[Place]:
     """Return the places of all tasks that can be placed now.
 
-    The plan depends only on the arguments, including the content of `looks`. It costs O(executors + jobs with waiting
+    The plan depends only on the arguments, including the content of `scans`. It costs O(executors + jobs with waiting
     or running tasks that are not parked + places), and stops at PLACES_MAX places. So apply the plan and plan again,
     until a plan is empty.
 
@@ -85,15 +85,15 @@ def plan(
         depth: (job uid, group name) → maximum backlog per slot on an executor that gets a task of this group. It
             must be 0 for groups of slow tasks, or of tasks that were never measured. It is always 0 for members of
             framework jobs.
-        looks: Limits the cost of jobs for which nothing can be placed, so that the plan need not check all jobs. Pass
-            the same object to each plan, and plan again while `looks.cut` is set. None: unlimited.
+        scans: Limits the cost of jobs for which nothing can be placed, so that the plan need not check all jobs. Pass
+            the same object to each plan, and plan again while `scans.cut` is set. None: unlimited.
         ending: By executor uid: how many of its tasks will have ended when the plan is applied.
         keys: See `missing_secret`.
         holders: Where the data of tasks is.
         avoided: By group: uids of executors that get none of its tasks.
     """
     depth = no_backlog_for_members(state, depth)
-    planner = _Planner(state, now_ms, targets, budget, depth, looks, ending, keys, holders, avoided or {})
+    planner = _Planner(state, now_ms, targets, budget, depth, scans, ending, keys, holders, avoided or {})
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
@@ -121,10 +121,10 @@ def first_places(
         if group.held or not group.count or not candidates.fits(demand):
             continue
         runs = _Runs(iter([(0, group.count, 1)]))
-        count, found = runs.available(group.count), list[Wish]()
+        count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
-            count = min(count, sum(room.slots for room in free))  # tasks that must wait get no wish
-            found = wishes(holders, job.spec.project, attachments, [range(count)])
+            count = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
+            found = preferences(holders, job.spec.project, attachments, [range(count)])
         shares = allocate_near(candidates, demand, count, found) if found else candidates.allocate(demand, count)
         for executor, share in shares:
             places += _places(state, group, executor, runs, share)
@@ -141,7 +141,7 @@ class _Planner:
         targets: Mapping[str, int],
         budget: int,
         depth: Callable[[int, str], int],
-        looks: Looks | None,
+        scans: ScanBudget | None,
         ending: Mapping[str, int],
         keys: Container[str] | None,
         holders: Holders,
@@ -152,12 +152,12 @@ class _Planner:
         self._now_ms = now_ms
         self._depth = depth
         self._rooms = rooms(state, targets, ending)
-        self._looks = looks or Looks(cost_max=UNLIMITED)
-        steps = UNLIMITED if looks is None else STEPS_MAX
+        self._scans = scans or ScanBudget(cost_max=UNLIMITED)
+        steps = UNLIMITED if scans is None else STEPS_MAX
         self._candidates = Candidates(self._rooms, steps)
-        self._parking = PlanParking(self._looks.parking, state, now_ms, keys, self._rooms, steps)
+        self._parking = PlanParking(self._scans.parking, state, now_ms, keys, self._rooms, steps)
         self._lost = LostTasks(state, now_ms, self._candidates.has_another)
-        self._any_failed_look = False  #: whether a look has led to no placement
+        self._any_failed_evaluation = False  #: whether an evaluation has led to no placement
         self._left = budget
         self._slots = sum(state.executors[uid].slots for uid in targets if uid in state.executors)
         self._size = _Size()
@@ -171,23 +171,23 @@ class _Planner:
         slots = sum(room.slots for room in self._rooms)
         queues = self._state.queues
         used = self._used() if any(len(projects) > 1 for projects in queues.values()) else {}
-        cost_max = self._looks.begin(self._state, self._now_ms, self._keys)
-        walks = []
+        cost_max = self._scans.begin(self._state, self._now_ms, self._keys)
+        scans = []
         for priority in sorted(queues, reverse=True):
             if slots <= 0:
                 break
             by_project = {}
             for name, queue in queues[priority].items():
-                walk, count = self._walk((priority, name), queue, slots, cost_max)
-                walks.append(walk)
-                by_project[name] = _ProjectJobs(self._tasks_of, self._scan(walk), count)
+                scan, count = self._begin_scan((priority, name), queue, slots, cost_max)
+                scans.append(scan)
+                by_project[name] = _ProjectJobs(self._tasks_of, self._jobs_in(scan), count)
             slots -= self._distribute(by_project, used, slots, backlog=False)
-        for walk in walks:
-            self._looks.end(walk)
+        for scan in scans:
+            self._scans.end(scan)
 
     def end(self) -> None:
         self._parking.end()
-        self._looks.end_plan(finished=self._candidates.finished)
+        self._scans.end_plan(finished=self._candidates.finished)
 
     def fill_backlogs(self) -> None:
         """Place backlogs of jobs with running tasks, and of a sample of the others, which mostly have no measured
@@ -212,31 +212,34 @@ class _Planner:
             }
             self._distribute(by_project, {}, room, backlog=True)
 
-    def _walk(self, key: QueueKey, queue: list[int], slots: int, cost_max: int) -> tuple[Walk, int]:
+    def _begin_scan(self, key: QueueKey, queue: list[int], slots: int, cost_max: int) -> tuple[Scan, int]:
         """Return the scan of a queue, and the number of jobs that share the slots."""
         lists = self._parking.open_lists(key, queue)
         count = sum(map(len, lists.values()))
         # if many parked jobs had turns, the job behind them would be the first in nearly each plan
-        sharing = list(lists.values()) if len(queue) - count > LOOKS_MAX else [queue]
-        first = self._looks.position(key)
+        sharing = list(lists.values()) if len(queue) - count > EVALUATIONS_MAX else [queue]
+        first = self._scans.position(key)
         if first is None:
             first = _first_job(self._state, sharing, slots)
-        return Walk(key, self._parking.in_order(lists, first), count, cost_max), max(1, sum(map(len, sharing)))
+        return Scan(key, self._parking.in_order(lists, first), count, cost_max), max(1, sum(map(len, sharing)))
 
-    def _scan(self, walk: Walk) -> Iterator[int]:
+    def _jobs_in(self, scan: Scan) -> Iterator[int]:
         """Yield the jobs of a queue that may get a slot, until the limit of the scan is reached."""
-        while not walk.exhausted and (uid := next(walk.uids, None)) is not None:
-            walk.seen += 1
+        while not scan.exhausted and (uid := next(scan.uids, None)) is not None:
+            scan.seen += 1
             tested = self._candidates.tested + self._parking.tested
-            cost, is_parked = 1, self._any_failed_look and self._parking.park(walk.key, uid)
+            cost, is_parked = 1, self._any_failed_evaluation and self._parking.park(scan.key, uid)
             if not is_parked:
                 yield uid
                 if self._tasks_of(uid).allocated:
                     continue
-                cost, is_parked = PASSED_PER_LOOK, not self._any_failed_look and self._parking.park(walk.key, uid)
-                self._any_failed_look = True
-            walk.parked += is_parked
-            walk.add_cost(cost, self._candidates.tested + self._parking.tested - tested)
+                cost, is_parked = (
+                    PARKED_PER_EVALUATION,
+                    not self._any_failed_evaluation and self._parking.park(scan.key, uid),
+                )
+                self._any_failed_evaluation = True
+            scan.parked += is_parked
+            scan.add_cost(cost, self._candidates.tested + self._parking.tested - tested)
 
     def _distribute(
         self, by_project: "dict[str, _ProjectJobs]", used: dict[str, float], count: int, *, backlog: bool
@@ -277,7 +280,7 @@ class _Planner:
         if len(queue) <= count:
             return queue
         uids = islice(rotated(queue, _first_job(self._state, [queue], count)), count)
-        return [uid for uid in uids if not self._looks.parking.fits_nowhere(uid)]
+        return [uid for uid in uids if not self._scans.parking.fits_nowhere(uid)]
 
     def _tasks_of(self, uid: int) -> "_JobTasks":
         job_tasks = self._by_job.get(uid)
@@ -351,9 +354,9 @@ class _GroupTasks:
         runs: "Iterator[_Run]",
         depth: int,
         size: _Size,
-        wishes_of: Callable[[Iterable[range]], list[Wish]] | None,
+        preferences_of: Callable[[Iterable[range]], list[Preference]] | None,
     ) -> None:
-        self._wishes_of = wishes_of  #: None: the tasks have no data
+        self._preferences_of = preferences_of  #: None: the tasks have no data
         self.near: tuple[Share, ...] = ()  #: the shares of the first tasks, in their order; `shares` has the others
         self.group = group
         self.spec = spec
@@ -375,11 +378,11 @@ class _GroupTasks:
         before, pieces = self.allocated, len(self.shares) + self.runs.read
         available = self.runs.available(before + quota) - before
         if (
-            self._wishes_of
+            self._preferences_of
             and not backlog
             and not self.shares
             and available > 0
-            and (found := self._wishes_of(self.runs.peek(before, available)))
+            and (found := self._preferences_of(self.runs.peek(before, available)))
         ):
             near = allocate_near(candidates, self.demand, available, found)
             self.near += tuple(near)
@@ -422,7 +425,7 @@ class _JobTasks:
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
             if avoided and (uids := avoided.get((job.uid, group.name))):
                 demand.tracks_tasks, demand.avoided = True, uids
-            near = partial(wishes, holders, job.spec.project, spec.attachments) if spec.attachments else None
+            near = partial(preferences, holders, job.spec.project, spec.attachments) if spec.attachments else None
             for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():
                 self._groups.append(_GroupTasks(spec, group, lost_demand, _merged(retries), group_depth, size, near))
             self._groups.append(

@@ -11,8 +11,8 @@ placement.
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from tiflow.sched.plan.budget import STEPS_MAX
 from tiflow.sched.plan.candidates import Candidates, Demand, rooms, workers_by_kind
-from tiflow.sched.plan.plan_budget import STEPS_MAX
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Job, Placement
 from tiflow.spec.model import Millis

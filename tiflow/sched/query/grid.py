@@ -4,8 +4,8 @@ import re
 from collections.abc import Collection, Iterator
 
 from tiflow.sched.state import bitsets
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Placement
+from tiflow.sched.state.tables import Tables
 
 WAITING, PLACED, RUNNING, SUCCEEDED, FAILED, CANCELED, SKIPPED, RETRY = range(8)
 _STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped", "waiting")
@@ -16,7 +16,7 @@ def chunks_of(start: int, stop: int) -> range:
     return range(start // CHUNK_TASKS, (stop - 1) // CHUNK_TASKS + 1)
 
 
-def grid(state: State, group: Group, chunks: range) -> Iterator[bytes]:
+def grid(state: Tables, group: Group, chunks: range) -> Iterator[bytes]:
     """Yield these chunks. O(chunks + placements of the job)."""
     placements: dict[int, list[Placement]] = {}
     start, stop = chunks.start * CHUNK_TASKS, chunks.stop * CHUNK_TASKS
@@ -29,7 +29,7 @@ def grid(state: State, group: Group, chunks: range) -> Iterator[bytes]:
         yield _chunk(group, number * CHUNK_TASKS, ended, placements.get(number, []))
 
 
-def ranges_in(state: State, group: Group, states: Collection[str], start: int) -> Iterator[tuple[int, int]]:
+def ranges_in(state: Tables, group: Group, states: Collection[str], start: int) -> Iterator[tuple[int, int]]:
     """Yield the ranges [start, stop) of the tasks from `start` on that are in one of these states."""
     runs = re.compile(f"[x{''.join(str(code) for code, name in enumerate(_STATES) if name in states)}]+")
     numbers = chunks_of(start, group.count)

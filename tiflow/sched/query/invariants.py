@@ -199,7 +199,7 @@ def _check_tables(state: State) -> None:
     assert newest == sorted(newest), newest
     assert all(len(record.events) <= state.limits.events_max for record in state.events.values())
     assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
-    assert all(uid == story.uid and uid in state.job_ids for uid, story in state.stories.items())
+    assert all(uid == attempt_log.uid and uid in state.job_ids for uid, attempt_log in state.attempt_logs.items())
     assert len(state.submissions) <= state.limits.clients_max
     assert state.persisted <= state.revision
     for table in (state.jobs, state.executors, state.deleted):
@@ -215,7 +215,7 @@ def _check_indexes(state: State) -> None:
     """Check that the indexes equal those of a replica that starts from a snapshot, in the same order where needed."""
     fresh = State()
     fresh.now_ms = state.now_ms
-    for table in ("jobs", "groups", "placements", "retries", "executors", "schedules", "results", "stories"):
+    for table in ("jobs", "groups", "placements", "retries", "executors", "schedules", "results", "attempt logs"):
         setattr(fresh, table, getattr(state, table))
     for job_uid, job in state.steps.jobs.items():
         for number, step in job.steps.items():
@@ -234,7 +234,7 @@ def _check_indexes(state: State) -> None:
         "schedule_of",
         "with_client",
         "spec_bytes",
-        "story_chars",
+        "attempt_log_chars",
         "names",
         "of_job",
         "tasks_running",

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from tiflow.sched.state.bitsets import runs
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, Placement, ResultRow, TaskState
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Framework, decode_results
 
 
@@ -27,7 +27,7 @@ class WorkerTask(Struct, frozen=True):
     digest: bytes = b""  #: see `Framework.config`; empty: the job master has stopped the worker
 
 
-def members(state: State, job: Job) -> Iterator[WorkerTask]:
+def members(state: Tables, job: Job) -> Iterator[WorkerTask]:
     """Yield all members of a framework job, the job master first. O(members)."""
     running: dict[str, list[Placement]] = {}
     for placement in state.placements_of(job.uid):
@@ -36,7 +36,7 @@ def members(state: State, job: Job) -> Iterator[WorkerTask]:
         yield from _of_group(state, group, running.get(group.name, ()))
 
 
-def _of_group(state: State, group: Group, running: "list[Placement] | tuple[()]") -> Iterator[WorkerTask]:
+def _of_group(state: Tables, group: Group, running: "list[Placement] | tuple[()]") -> Iterator[WorkerTask]:
     work = state.spec_of(group).work
     kind = work.kind if isinstance(work, Framework) else ""
 
@@ -89,7 +89,7 @@ def _indexes(bits: int, start: int) -> Iterator[int]:
         yield from range(first, stop)
 
 
-def _rows(state: State, group: Group) -> dict[int, ResultRow]:
+def _rows(state: Tables, group: Group) -> dict[int, ResultRow]:
     """Return the newest result row of each task."""
     found: dict[int, ResultRow] = {}
     for _, row in state.results.of_group(group.uid, group.name):

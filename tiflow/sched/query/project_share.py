@@ -1,11 +1,11 @@
 """The part of the masters' room for jobs, specs and schedules that one project can fill."""
 
 from tiflow.errors import ResourceExhausted
-from tiflow.sched.state.commit import State
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
 
 
-def check_share(state: State, project: str, share: float, *, is_job: bool, is_schedule: bool = False) -> None:
+def check_share(state: Tables, project: str, share: float, *, is_job: bool, is_schedule: bool = False) -> None:
     """Raise ResourceExhausted if a project has no room for another spec, which may be that of a job or schedule."""
     limits = state.limits
     used = [("bytes of specs", state.spec_bytes_of.get(project, 0), limits.specs_bytes_max)]
@@ -22,7 +22,7 @@ def check_share(state: State, project: str, share: float, *, is_job: bool, is_sc
             )
 
 
-def check_share_without_caller(state: State, project: str, share: float, *, is_job: bool) -> None:
+def check_share_without_caller(state: Tables, project: str, share: float, *, is_job: bool) -> None:
     """Check the share for work that a schedule or a job master adds. Its author may be limited to the project, so
     the share applies unless the cluster has no other project."""
     if project != DEFAULT_PROJECT or any(name != project for name in state.projects):

@@ -9,8 +9,8 @@ from msgspec import Struct
 from tiflow.sched.apply.tasks import fresh_runs
 from tiflow.sched.state import bitsets, model
 from tiflow.sched.state.bitsets import runs
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, Progress, ResultRow, Retry, TaskState
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Command, Framework, Millis
 
 ROWS_SEARCHED_MAX = 10_000  #: result rows that `newest_rows` reads, which takes some milliseconds
@@ -28,12 +28,12 @@ class Tasks(Struct, frozen=True):
     due_at_ms: Millis = 0  #: log time of the next retry
 
 
-def job_state(state: State, job: Job) -> JobState:
+def job_state(state: Tables, job: Job) -> JobState:
     """Return the state of a job."""
     return model.job_state(job, state.groups_of(job))
 
 
-def progress(state: State, job: Job) -> Progress:
+def progress(state: Tables, job: Job) -> Progress:
     """Return the number of tasks of a job by state."""
     return model.progress(state.groups_of(job))
 
@@ -48,7 +48,7 @@ def job_type(job: Job) -> str:
     return "command" if isinstance(work, Command) else "python"
 
 
-def task_state(state: State, job: Job, group: str, index: int) -> tuple[TaskState, int, str | None]:
+def task_state(state: Tables, job: Job, group: str, index: int) -> tuple[TaskState, int, str | None]:
     """Return (state, attempt, uid of the executor) of a task, see `Tasks`. O(placements and retries of the job).
 
     Raises:
@@ -65,7 +65,7 @@ def task_state(state: State, job: Job, group: str, index: int) -> tuple[TaskStat
     return found.state, found.attempt, found.executor
 
 
-def task_states(state: State, group: Group, start: int, stop: int) -> Iterator[Tasks]:
+def task_states(state: Tables, group: Group, start: int, stop: int) -> Iterator[Tasks]:
     """Yield each of the tasks [start, stop) of a group. O(these, and the placements and retries of the job)."""
     active = {
         index: tasks
@@ -89,13 +89,13 @@ def task_states(state: State, group: Group, start: int, stop: int) -> Iterator[T
             yield task(rest, int(rest is TaskState.WAITING))
 
 
-def tasks(state: State, job: Job, limit: int) -> list[Tasks]:
+def tasks(state: Tables, job: Job, limit: int) -> list[Tasks]:
     """Return the tasks of a job as at most `limit` ranges, group by group: running tasks, tasks that wait for a
     retry, failed, succeeded, canceled and skipped tasks, and tasks that were never placed."""
     return list(islice((row for group in state.groups_of(job) for row in _rows(state, group)), limit))
 
 
-def results(state: State, uid: int, from_row: int, limit: int) -> list[tuple[int, ResultRow]]:
+def results(state: Tables, uid: int, from_row: int, limit: int) -> list[tuple[int, ResultRow]]:
     """Return at most `limit` result rows of a job, starting with number `from_row`, each with its number. Empty if
     the job is unknown."""
     job = state.job_of(uid)
@@ -104,7 +104,7 @@ def results(state: State, uid: int, from_row: int, limit: int) -> list[tuple[int
     return list(islice(state.results.between(uid, max(0, from_row), job.result_rows), limit))
 
 
-def newest_rows(state: State, job: Job, wanted: Mapping[tuple[str, int], None]) -> dict[tuple[str, int], ResultRow]:
+def newest_rows(state: Tables, job: Job, wanted: Mapping[tuple[str, int], None]) -> dict[tuple[str, int], ResultRow]:
     """Return the newest result row of each of these tasks (group, index), searching only the last ROWS_SEARCHED_MAX
     rows of the job. Successful commands have no row."""
     found: dict[tuple[str, int], ResultRow] = {}
@@ -126,7 +126,7 @@ def newest_rows(state: State, job: Job, wanted: Mapping[tuple[str, int], None]) 
     return found
 
 
-def _rows(state: State, group: Group) -> Iterator[Tasks]:
+def _rows(state: Tables, group: Group) -> Iterator[Tasks]:
     yield from _running(state, group)
     yield from _retries(state, group)
     yield from _ended(state, group, TaskState.FAILED)
@@ -140,7 +140,7 @@ def _rows(state: State, group: Group) -> Iterator[Tasks]:
         yield Tasks(group.name, start, stop, status, attempt)
 
 
-def _running(state: State, group: Group) -> Iterator[Tasks]:
+def _running(state: Tables, group: Group) -> Iterator[Tasks]:
     for placement in state.placements_of(group.uid):
         if placement.group != group.name:
             continue
@@ -150,20 +150,20 @@ def _running(state: State, group: Group) -> Iterator[Tasks]:
                 yield Tasks(group.name, start, stop, status, placement.attempt, placement.executor)
 
 
-def _retries(state: State, group: Group) -> Iterator[Tasks]:
+def _retries(state: Tables, group: Group) -> Iterator[Tasks]:
     rows: dict[int, Retry] = state.retries.get((group.uid, group.name), {})
     for row in rows.values():
         yield Tasks(group.name, row.index, row.stop, TaskState.WAITING, row.attempt, None, row.due_at_ms)
 
 
-def _ended(state: State, group: Group, status: TaskState) -> Iterator[Tasks]:
+def _ended(state: Tables, group: Group, status: TaskState) -> Iterator[Tasks]:
     for chunk, ended in _chunks(state, group):
         bits = {TaskState.FAILED: ended.failed, TaskState.CANCELED: ended.revoked}.get(status, ended.succeeded)
         for start, stop in runs(bits, chunk * CHUNK_TASKS):
             yield Tasks(group.name, start, stop, status)
 
 
-def _canceled(state: State, group: Group) -> Iterator[Tasks]:
+def _canceled(state: Tables, group: Group) -> Iterator[Tasks]:
     """Yield the canceled tasks of a closed group: all that are neither running, succeeded nor failed."""
     running: dict[int, int] = {}
     for tasks in _running(state, group):
@@ -176,6 +176,6 @@ def _canceled(state: State, group: Group) -> Iterator[Tasks]:
             yield Tasks(group.name, start, stop, TaskState.CANCELED)
 
 
-def _chunks(state: State, group: Group) -> Iterator[tuple[int, Ended]]:
+def _chunks(state: Tables, group: Group) -> Iterator[tuple[int, Ended]]:
     for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
         yield chunk, state.ended.get((group.uid, group.name, chunk), Ended())

@@ -1,8 +1,8 @@
-"""The story of a job: a record of what happened to each attempt of its tasks, on which executor, and why.
+"""The attempt log of a job: a record of what happened to each attempt of its tasks, on which executor, and why.
 
 A step describes a range of tasks. Adjacent tasks with the same event within MERGED_MS share one step, so ten thousand
 short tasks have a few hundred steps. Older steps are stored encoded, which takes a fifth of the memory. The oldest
-steps are dropped when a story, or all stories together, become too large.
+steps are dropped when one log, or all logs together, become too large.
 """
 
 from collections.abc import Iterable, Iterator
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.sched.state.model import Story, TaskStep
+from tiflow.sched.state.model import AttemptLog, TaskStep
 from tiflow.spec.model import Millis
 
 STEPS_PER_BLOCK = 64
@@ -28,10 +28,10 @@ def size(steps: Iterable[TaskStep]) -> int:
     return sum(STEP_CHARS + len(one.group) + len(one.executor) + len(one.reason) for one in steps)
 
 
-def add_steps(story: Story, steps: Iterable[TaskStep], chars_max: int, *, ended: bool) -> Story:
-    """Add steps to a story, and drop the oldest beyond `chars_max`. `ended`: the job has ended; encode all steps."""
-    newest = list(story.newest)
-    blocks, omitted, chars = story.blocks, story.omitted, story.chars
+def add_steps(log: AttemptLog, steps: Iterable[TaskStep], chars_max: int, *, ended: bool) -> AttemptLog:
+    """Add steps to a log, and drop the oldest beyond `chars_max`. `ended`: the job has ended; encode all steps."""
+    newest = list(log.newest)
+    blocks, omitted, chars = log.blocks, log.omitted, log.chars
     for step in steps:
         if not _merge(newest, step):
             newest.append(step)
@@ -42,36 +42,36 @@ def add_steps(story: Story, steps: Iterable[TaskStep], chars_max: int, *, ended:
         while chars > chars_max:
             oldest = _decode(blocks[0])
             omitted, chars, blocks = omitted + len(oldest), chars - size(oldest), blocks[1:]
-    return Story(story.uid, blocks, tuple(newest), omitted, chars)
+    return AttemptLog(log.uid, blocks, tuple(newest), omitted, chars)
 
 
-def without_steps(story: Story) -> Story:
-    """Return the story with all its steps dropped and counted as omitted."""
-    return Story(story.uid, omitted=story.omitted + sum(1 for _ in steps_of(story)))
+def without_steps(log: AttemptLog) -> AttemptLog:
+    """Return the attempt log with all its steps dropped and counted as omitted."""
+    return AttemptLog(log.uid, omitted=log.omitted + sum(1 for _ in steps_of(log)))
 
 
-def steps_of(story: Story) -> Iterator[TaskStep]:
+def steps_of(log: AttemptLog) -> Iterator[TaskStep]:
     """Yield all steps, oldest first."""
-    for block in story.blocks:
+    for block in log.blocks:
         yield from _decode(block)
-    yield from story.newest
+    yield from log.newest
 
 
-def steps_of_task(story: Story, group: str, index: int) -> Iterator[TaskStep]:
+def steps_of_task(log: AttemptLog, group: str, index: int) -> Iterator[TaskStep]:
     """Yield the steps of a task, oldest first, reduced to it."""
-    for step in steps_of(story):
+    for step in steps_of(log):
         if step.group == group and step.start <= index < step.stop:
             yield replace(step, start=index, stop=index + 1)
 
 
-def last_steps(story: Story, tasks: Iterable[tuple[str, int]]) -> dict[tuple[str, int], TaskStep]:
+def last_steps(log: AttemptLog, tasks: Iterable[tuple[str, int]]) -> dict[tuple[str, int], TaskStep]:
     """Return the newest step of each of these tasks (group, index), if it was not dropped. For a task that was
     canceled while it waited, this is the newest step of its last attempt, if it had one."""
     wanted: dict[str, set[int]] = {}
     for group, index in tasks:
         wanted.setdefault(group, set()).add(index)
     found: dict[tuple[str, int], TaskStep] = {}
-    for step in steps_of(story):
+    for step in steps_of(log):
         if indexes := wanted.get(step.group):
             few = range(step.start, step.stop) if step.stop - step.start < len(indexes) else sorted(indexes)
             keys = ((step.group, i) for i in few if i in indexes and step.start <= i < step.stop)

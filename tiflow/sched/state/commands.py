@@ -20,6 +20,7 @@ from tiflow.sched.state.model import (
     WEIGHT_MAX,
     AccessToken,
     ArchivedJob,
+    AttemptLog,
     Group,
     ItemsRead,
     Job,
@@ -29,7 +30,6 @@ from tiflow.sched.state.model import (
     Saved,
     Secret,
     Signal,
-    Story,
 )
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
@@ -405,7 +405,7 @@ class SetStorage(Record, frozen=True, tag=36):
 
 class WriteCheckpoints(Record, frozen=True, tag=37):
     """Raise the fence of a holder to `attempt`, and write checkpoints. Rejected if the fence is higher. Idempotent
-    until the next write of the same key. See `sched.checkpoints` for two special holders."""
+    until the next write of the same key. See `sched.apply.checkpoints` for two special holders."""
 
     uid: int
     holder: str
@@ -443,7 +443,7 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     rows: tuple[ResultRow, ...] = ()
     checkpoints: tuple[Saved, ...] = ()
     fences: dict[str, int] = {}
-    story: Story | None = None
+    attempt_log: AttemptLog | None = None
     job: Job | None = None
     is_counted: bool = False  #: whether `State.archived_jobs` includes it
     steps: tuple[Step, ...] = ()

@@ -9,14 +9,16 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import islice, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from tiflow.sched.state.attempt_log import add_steps, without_steps
+from tiflow.sched.state.draft import AttemptEvent, Draft
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     MASTERS,
+    AttemptLog,
     Deleted,
     Executor,
     Failures,
@@ -26,20 +28,15 @@ from tiflow.sched.state.model import (
     Placement,
     Retry,
     Schedule,
-    Story,
     Submission,
     TaskStep,
     job_state,
 )
 from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.step_table import share_parts
-from tiflow.sched.state.summary import Summary
-from tiflow.sched.state.tables import GroupKey, Tables, Usage
+from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
 from tiflow.spec.model import GroupSpec, Millis
 from tiflow.spec.record import Record
-
-if TYPE_CHECKING:
-    from tiflow.sched.state.draft import Draft, Step
 
 TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs
 ALARM_STEP_MS = 16  #: retry times are rounded up to multiples of this, so that the leader wakes up less often
@@ -51,7 +48,7 @@ _uid_of = itemgetter(0)  #: returns the job uid in the key of a group or a retry
 class State(Tables):
     """The replicated state."""
 
-    def commit(self, draft: "Draft") -> None:
+    def commit(self, draft: Draft) -> None:
         """Write the changes of a command, with its revision as `mod_revision`."""
         revision = self.revision = max(self.revision, draft.revision)
         Values.__init__(self, *values_of(draft))
@@ -92,8 +89,8 @@ class State(Tables):
         for table in draft.changed_tables():
             for row_key, row in getattr(draft, table).items():
                 self._write_row(table, row_key, row)
-        if draft.steps:
-            self._write_steps(draft.steps)
+        if draft.attempt_events:
+            self._log_attempts(draft.attempt_events)
         for job in draft.deleted_jobs:
             self._remove_job(job)
             self._note_deletion(job.id, job.uid)
@@ -117,12 +114,12 @@ class State(Tables):
         if len(self.submissions) > self.limits.clients_max:
             self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
 
-    def _write_unarchived(self, draft: "Draft", job: Job) -> None:
+    def _write_unarchived(self, draft: Draft, job: Job) -> None:
         for part in draft.unarchived:
             for packed in part.packed:
                 self.results.add_packed(packed)
-            if part.story is not None:
-                self._write_story(part.story)
+            if part.attempt_log is not None:
+                self._write_attempt_log(part.attempt_log)
             if part.is_counted:
                 self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
 
@@ -156,7 +153,7 @@ class State(Tables):
         if job.spec.client_ttl_ms:
             self.with_client[job.uid] = None
 
-    def _write_job_steps(self, draft: "Draft") -> None:
+    def _write_job_steps(self, draft: Draft) -> None:
         for (uid, number), step in sorted(draft.job_steps.items(), key=lambda one: one[1].order if one[1] else 0):
             self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write(uid, number, step))
         for (uid, _), signal in draft.signals.items():
@@ -239,36 +236,40 @@ class State(Tables):
             if time := _fire_time(schedule):
                 insort(self.fires, time)
 
-    def _write_steps(self, steps: "list[Step]") -> None:
+    def _log_attempts(self, events: list[AttemptEvent]) -> None:
+        """Append events to the attempt logs of their jobs, and drop the oldest logs if all are too large."""
+        limits = self.limits
         by_job: dict[int, list[TaskStep]] = {}
-        for step in steps:
-            kind, group, attempt, executor, reason, again = step.details
-            known = self.executors.get(executor)
-            name, reason = known.name if known else "", reason[: self.limits.reason_chars_max]
-            by_job.setdefault(step.uid, []).append(
-                TaskStep(
-                    self.revision, self.wall_ms, kind, group, step.start, step.stop, attempt, name, reason, again
-                )
+        for event in events:
+            kind, group, attempt, executor_uid, reason, again = event.details
+            executor = self.executors.get(executor_uid)
+            name = executor.name if executor else ""
+            reason = reason[: limits.reason_chars_max]
+            step = TaskStep(
+                self.revision, self.wall_ms, kind, group, event.start, event.stop, attempt, name, reason, again
             )
-        for uid, added in by_job.items():
+            by_job.setdefault(event.uid, []).append(step)
+        for uid, steps in by_job.items():
+            log = self.attempt_logs.get(uid) or AttemptLog(uid)
             ended = self.jobs[self.job_ids[uid]].ended_at_ms > 0
-            most = self.limits.story_chars_max
-            self._write_story(add_steps(self.stories.get(uid) or Story(uid), added, most, ended=ended))
+            self._write_attempt_log(add_steps(log, steps, limits.attempt_log_chars_max, ended=ended))
         trimmed = 0
-        while self.story_chars > self.limits.stories_chars_max and trimmed < TRIM_MAX:
-            self._write_story(without_steps(next(iter(self.stories.values()))))
+        while self.attempt_log_chars > limits.attempt_logs_chars_max and trimmed < TRIM_MAX:
+            oldest = next(iter(self.attempt_logs.values()))
+            self._write_attempt_log(without_steps(oldest))
             trimmed += 1
 
-    def _write_story(self, story: Story) -> None:
-        old = self.stories.pop(story.uid, None)  # like `_write_row`, but faster: almost every command gets here
-        self.stories[story.uid] = story
-        self._count_story(old, story)
+    def _write_attempt_log(self, log: AttemptLog) -> None:
+        """Like `_write_row`, but faster, because almost every command writes an attempt log."""
+        old = self.attempt_logs.pop(log.uid, None)
+        self.attempt_logs[log.uid] = log
+        self._count_attempt_log(old, log)
 
-    def _count_story(self, old: Story | None, new: Story | None) -> None:
+    def _count_attempt_log(self, old: AttemptLog | None, new: AttemptLog | None) -> None:
         if old is not None:
-            self.story_chars -= old.chars
+            self.attempt_log_chars -= old.chars
         if new is not None:
-            self.story_chars += new.chars
+            self.attempt_log_chars += new.chars
 
     def _write_placement(self, id: int, placement: Placement | None) -> None:
         old = self.placements.get(id)
@@ -443,14 +444,14 @@ class State(Tables):
         self._summarize(job, None)
         self.finished.pop(job.uid, None)
         self.events.pop(job.uid, None)
-        self._write_row("stories", job.uid, None)
+        self._write_row("attempt_logs", job.uid, None)
 
     def _note_deletion(self, job_id: str, uid: int) -> None:
         self.deleted[uid] = Deleted(job_id, uid, self.revision)
         if len(self.deleted) > self.limits.deleted_max:
             del self.deleted[next(iter(self.deleted))]
 
-    def _write_persisted(self, draft: "Draft") -> None:
+    def _write_persisted(self, draft: Draft) -> None:
         if draft.restored_from:
             self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
         self.persisted = max(self.persisted, draft.persisted)
@@ -499,7 +500,7 @@ class State(Tables):
                 self._index_orphans(job)
         for schedule in self.schedules.values():
             self._index_schedule(None, schedule)
-        self.story_chars = sum(story.chars for story in self.stories.values())
+        self.attempt_log_chars = sum(attempt_log.chars for attempt_log in self.attempt_logs.values())
         for group in self.groups.values():
             self._update_usage(group, None)
             self._update_queue(group)
@@ -512,7 +513,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "failures": State._limit_failures,
     "schedules": State._index_schedule,
     "submissions": State._limit_submissions,
-    "stories": State._count_story,
+    "attempt_logs": State._count_attempt_log,
 }
 
 _Key = TypeVar("_Key", int, str, GroupKey)

@@ -24,7 +24,7 @@ def next_digest(state: State, draft: Draft | None) -> int:
         state.revision,
         state.next_placement,
         state.spec_bytes,
-        state.story_chars,
+        state.attempt_log_chars,
         len(state.jobs),
         len(state.placements),
         len(state.retries),

@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import (
     ArchivedJob,
@@ -24,20 +23,20 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.result_table import RowKey
 from tiflow.sched.state.schema import PLAIN_TABLES, Schema, plain_tables_of, values_of
-from tiflow.sched.state.tables import ChunkKey, GroupKey
+from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
 from tiflow.spec.record import Record
-from tiflow.spec.steps import Step as JobStep
+from tiflow.spec.steps import Step
 
 _NOTHING = Ended()
 #: fields of `TaskStep`: kind, group, attempt, uid of the executor (instead of its name), reason, again
-StepDetails: TypeAlias = tuple[str, str, int, str, str, bool]
+AttemptDetails: TypeAlias = tuple[str, str, int, str, str, bool]
 
 
-class Step(Struct):
-    """An event of tasks [start, stop) of a job, which becomes a `TaskStep`."""
+class AttemptEvent(Struct):
+    """An event of tasks [start, stop) of a job, which becomes a `TaskStep` in its attempt log."""
 
     uid: int
-    details: StepDetails
+    details: AttemptDetails
     start: int
     stop: int
 
@@ -46,7 +45,7 @@ class ArchiveChange(Struct, frozen=True):
     """What is added to the archive of the masters for a job, or its deletion. Other threads may read it."""
 
     uid: int
-    job: State | None = None  #: see `prune.archive_of`
+    job: Tables | None = None  #: see `prune.archive_of`
     events: JobEvents | None = None
     checkpoints: tuple[Saved, ...] = ()
     imported: bytes = b""  #: see `ImportJobs`
@@ -57,7 +56,7 @@ class Draft(Schema[None]):
     """The changes of a command. Its methods read the state together with the changes so far; the state itself does
     not change before `State.commit`. `schema` declares the values and the plain tables."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: Tables) -> None:
         Schema.__init__(self, *values_of(state))
         self.state = state
         self.jobs: dict[str, Job] = {}
@@ -74,9 +73,9 @@ class Draft(Schema[None]):
         self.unarchived: tuple[UnarchiveJob, ...] = ()  #: all parts of a job that returns from the archive
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
         self.new_events: dict[int, dict[str, JobEvent]] = {}  #: by job uid and kind, in order; see `add_event`
-        self.steps: list[Step] = []
+        self.attempt_events: list[AttemptEvent] = []
         #: steps of durable jobs, by uid and number; None: it is deleted
-        self.job_steps: dict[tuple[int, int], JobStep | None] = {}
+        self.job_steps: dict[tuple[int, int], Step | None] = {}
         self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
         self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
@@ -120,14 +119,15 @@ class Draft(Schema[None]):
         """Report an event of a job, which the command must also write. Only the first event of each kind is kept."""
         self.new_events.setdefault(uid, {}).setdefault(event.kind, event)
 
-    def add_steps(self, uid: int, tasks: Iterable[tuple[int, int]], details: StepDetails) -> None:
-        """Add an event of these ranges of tasks to the story of a job."""
-        steps = self.steps
+    def log_attempts(self, uid: int, tasks: Iterable[tuple[int, int]], details: AttemptDetails) -> None:
+        """Add an event of these ranges of tasks to the attempt log of a job."""
+        events = self.attempt_events
         for start, stop in tasks:
-            if steps and (last := steps[-1]).stop == start and last.details == details and last.uid == uid:
+            last = events[-1] if events else None
+            if last is not None and last.stop == start and last.details == details and last.uid == uid:
                 last.stop = stop
             else:
-                steps.append(Step(uid, details, start, stop))
+                events.append(AttemptEvent(uid, details, start, stop))
 
     def groups_of(self, job: Job) -> list[Group]:
         """Return the groups of a job with the changes so far, without deleted ones."""
@@ -159,12 +159,12 @@ class Draft(Schema[None]):
     def chunk(self, key: ChunkKey) -> Ended:
         return self.ended.get(key) or self.state.ended.get(key) or _NOTHING
 
-    def step(self, uid: int, number: int) -> JobStep | None:
+    def step(self, uid: int, number: int) -> Step | None:
         if (uid, number) in self.job_steps:
             return self.job_steps[uid, number]
         return self.state.steps.of(uid).steps.get(number)
 
-    def write_step(self, uid: int, step: JobStep) -> None:
+    def write_step(self, uid: int, step: Step) -> None:
         self.job_steps[uid, step.spec.number] = step
         if step.needed:
             self.needs.setdefault((uid, step.needed), set()).add(step.spec.number)

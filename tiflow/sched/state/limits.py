@@ -77,8 +77,8 @@ class ClusterLimits(Record, frozen=True):
     events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
     event_chars_max: int = 1_000
     event_by_chars_max: int = 255
-    story_chars_max: int = 256 << 10  #: approximate size of the older steps of a job (`story.size`)
-    stories_chars_max: int = 64 << 20  #: the same for all jobs; the least recently written are dropped first
+    attempt_log_chars_max: int = 256 << 10  #: approximate size of the older steps of a job (`attempt_log.size`)
+    attempt_logs_chars_max: int = 64 << 20  #: the same for all jobs; the least recently written are dropped first
     reason_chars_max: int = 200  #: length of the reason of a step
 
     def lost_too_often(self, lost_on: tuple[str, ...]) -> bool:

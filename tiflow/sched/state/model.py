@@ -557,8 +557,10 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
     whole = job.sealed or not job.spec.open
     if whole and not job.dropped_failed and sums.succeeded == sums.total:
         return JobState.FINISHED
+    if job.closed and sums.running:
+        return JobState.CANCELING
     if job.closed:
-        return JobState.CANCELING if sums.running else JobState.FAILED if job.failure else JobState.CANCELED
+        return JobState.FAILED if job.failure else JobState.CANCELED
     if sums.waiting or sums.running or not whole:
         if job.paused:
             return JobState.PAUSING if sums.running else JobState.PAUSED
@@ -630,14 +632,14 @@ class TaskStep(Record, frozen=True):
     again: bool = False  #: whether this attempt has ended and another one follows
 
 
-class Story(Record, frozen=True):
+class AttemptLog(Record, frozen=True):
     """The steps of the tasks of a job, see `tiflow.sched.state.attempt_log`."""
 
     uid: int
     blocks: tuple[bytes, ...] = ()  #: older steps, encoded
     newest: tuple[TaskStep, ...] = ()
     omitted: int = 0  #: number of even older steps that were dropped because the limit was reached
-    chars: int = 0  #: size of the steps in `blocks` (`story.size`)
+    chars: int = 0  #: size of the steps in `blocks` (`attempt_log.size`)
 
 
 class Mark(Record, frozen=True):

@@ -10,8 +10,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import ExecutorGroup
 
 Load: TypeAlias = Mapping[int, int]  #: need of a task → number of tasks with this need
@@ -21,12 +21,12 @@ UNLIMITED = 1 << 62
 UNLIMITED_UNLESS_GIVEN = ("cpu", "memory")
 
 
-def room_max(state: State, executor: Executor) -> int:
+def room_max(state: Tables, executor: Executor) -> int:
     """Return how many tasks can be placed on an executor: its slots and the largest backlog."""
     return executor.slots * (1 + state.limits.backlog_per_slot_max)
 
 
-def blocked_max(state: State, executor: Executor) -> int:
+def blocked_max(state: Tables, executor: Executor) -> int:
     """Return how many tasks on an executor can wait for other jobs at the same time."""
     return executor.slots + state.limits.blocked_max
 
@@ -100,7 +100,7 @@ class Room(Struct):
     largest: dict[str, int] = {}  #: cache, by resource: largest need of a task that still fits
 
     @classmethod
-    def of(cls, state: State, executor: Executor, target: int, ending: int = 0) -> "Room":
+    def of(cls, state: Tables, executor: Executor, target: int, ending: int = 0) -> "Room":
         """Return the room of an executor. `target`: how many tasks should be placed on it in total, limited to
         `room_max`. `ending`: how many of its tasks will have ended when the plan is applied."""
         running = state.active(executor.uid) - ending

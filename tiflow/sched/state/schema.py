@@ -21,6 +21,7 @@ from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import (
     NO_ACCESS,
     Access,
+    AttemptLog,
     Deleted,
     Drain,
     Executor,
@@ -32,7 +33,6 @@ from tiflow.sched.state.model import (
     Project,
     Schedule,
     Storage,
-    Story,
     Submission,
 )
 from tiflow.spec.model import Millis
@@ -106,8 +106,8 @@ class Schema(Values, Generic[_Gone]):
     #: the recent history of each job
     events: dict[int, JobEvents | _Gone] = _table(JobEvents, key="uid", newest_last=True)
     #: what has happened to the attempts of each job
-    stories: dict[int, Story | _Gone] = _table(
-        Story, key="uid", newest_last=True, size=lambda row: sum(map(len, row.blocks))
+    attempt_logs: dict[int, AttemptLog | _Gone] = _table(
+        AttemptLog, key="uid", newest_last=True, size=lambda row: sum(map(len, row.blocks))
     )
     #: notes of deleted jobs
     deleted: dict[int, Deleted | _Gone] = _table(Deleted, key="uid")

@@ -33,6 +33,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.result_table import BlockKey, Rows, numbered
 from tiflow.sched.state.schema import PLAIN_TABLES, VALUE_FIELDS, StateSchema
 from tiflow.sched.state.step_table import share_parts, size_of
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import Step
 
@@ -48,7 +49,7 @@ Head: Any = defstruct(
 )
 
 
-def encode_state(state: State) -> Iterator[bytes]:
+def encode_state(state: Tables) -> Iterator[bytes]:
     """Copy the tables of the state now, and encode them frame by frame while the result is iterated.
 
     The state may change between two frames. Shallow copies suffice, because records are frozen.
@@ -133,7 +134,9 @@ def _released(rows: list[Any]) -> Iterator[Any]:
 def _frames(head: Record, tables: list[_Table]) -> Iterator[bytes]:
     yield _frame("state", [head])
     for table in tables:
-        for rows in in_parts(table.rows, table.size, FRAME_BYTES_MAX, FRAME_ROWS_MAX) if table.rows else ():
+        if not table.rows:
+            continue
+        for rows in in_parts(table.rows, table.size, FRAME_BYTES_MAX, FRAME_ROWS_MAX):
             yield _frame(table.name, rows)
 
 

@@ -4,10 +4,10 @@ Tables are dicts of frozen records, in order of insertion. This order is part of
 so iteration is the same on every replica. Indexes are not in snapshots.
 """
 
-from bisect import bisect_right
-from collections import deque
+from bisect import bisect_left, bisect_right, insort
+from collections import Counter, deque
 from collections.abc import Iterator
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Any, Self, TypeAlias, TypeVar
 
 from msgspec import Struct
@@ -25,6 +25,7 @@ from tiflow.sched.state.model import (
     Group,
     History,
     Job,
+    JobState,
     Placement,
     Project,
     Retry,
@@ -33,7 +34,6 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.result_table import ResultTable
 from tiflow.sched.state.schema import StateSchema
 from tiflow.sched.state.step_table import StepTable
-from tiflow.sched.state.summary import Summary
 from tiflow.spec.model import GroupSpec, Millis
 
 GroupKey: TypeAlias = tuple[int, str]  #: job uid, group name
@@ -49,6 +49,38 @@ class Usage(Struct):
     waiting: int = 0  #: waiting tasks
     running: int = 0  #: running tasks that are not blocked
     follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
+
+
+class Summary(Struct):
+    """An index of the jobs by state, so that lists, status and metrics need not look at every job."""
+
+    states: dict[int, str] = {}  #: by job uid
+    uids: dict[str, list[int]] = {}  #: by state, ascending; no list is empty
+
+    def newest(self, limit: int, state: str = "", before_uid: int = 0) -> list[int]:
+        """Return the highest `limit` uids in descending order. `state` "" and `before_uid` 0 match all jobs."""
+        lists = [self.uids.get(state, [])] if state else self.uids.values()
+        tails = []
+        for uids in lists:
+            stop = bisect_left(uids, before_uid) if before_uid else len(uids)
+            tails.append(uids[max(0, stop - limit) : stop])
+        return sorted(chain(*tails), reverse=True)[:limit]
+
+    def set_job(self, uid: int, state: JobState | None) -> None:
+        """Record the state of a job; None removes it."""
+        old = self.states.get(uid)
+        if old == state:
+            return
+        if old is not None:
+            uids = self.uids[old]
+            del uids[bisect_left(uids, uid)]
+            if not uids:
+                del self.uids[old]
+        if state is None:
+            del self.states[uid]
+        else:
+            self.states[uid] = name = str(state)  # the garbage collector skips a dict of plain strings
+            insort(self.uids.setdefault(name, []), uid)
 
 
 class Tables(StateSchema):
@@ -134,21 +166,24 @@ class Tables(StateSchema):
 
     def summaries(self, projects: tuple[str, ...]) -> list[Summary]:
         """Return the indexes that have the jobs of these projects; (): all."""
-        return [self.summary_of[name] for name in projects if name in self.summary_of] if projects else [self.summary]
+        if not projects:
+            return [self.summary]
+        return [self.summary_of[name] for name in projects if name in self.summary_of]
 
     def job_counts(self, projects: tuple[str, ...] = ()) -> dict[str, int]:
         """Return the number of jobs, with archived ones, in each state that has any, ordered by its name. Archived
         jobs are not counted by project, so with `projects` the states of ended jobs are missing."""
         if projects:
-            own = self.summaries(projects)
-            names = sorted({name for one in own for name in one.uids if name not in JOB_TERMINAL})
-            return {name: sum(len(one.uids.get(name, ())) for one in own) for name in names}
+            counts: Counter[str] = Counter()
+            for summary in self.summaries(projects):
+                counts.update({name: len(uids) for name, uids in summary.uids.items() if name not in JOB_TERMINAL})
+            return dict(sorted(counts.items()))
         uids, archived = self.summary.uids, self.archived_jobs.counts
         return {name: len(uids.get(name, ())) + archived.get(name, 0) for name in sorted({*uids, *archived})}
 
     def copy_of(self, job: Job, from_row: int = 0) -> Self:
         """Return a state with only the records of one job, which other threads can read. Result rows before
-        `from_row` may be missing. It has only the indexes that `sched.views` needs."""
+        `from_row` may be missing. It has only the indexes that `sched.query.tasks` needs."""
         copy, uid = type(self)(), job.uid
         copy.format, copy.revision = self.format, job.mod_revision
         copy.jobs[job.id], copy.job_ids[uid] = job, job.id
@@ -163,8 +198,8 @@ class Tables(StateSchema):
         if uid in self.of_job:
             copy.of_job[uid] = self.of_job[uid].copy()
             copy.placements = {id: self.placements[id] for id in self.of_job[uid]}
-        if uid in self.stories:
-            copy.stories[uid] = self.stories[uid]
+        if uid in self.attempt_logs:
+            copy.attempt_logs[uid] = self.attempt_logs[uid]
         copy.steps = self.steps.copy_of(uid)
         copy.results = self.results.copy_of(uid, copy.group_names[uid], from_row)
         return copy
@@ -191,10 +226,9 @@ class Tables(StateSchema):
         self.summary = Summary()
         self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
         self.spec_bytes_of: dict[str, int] = {}  #: `spec_bytes` by project; none is 0
-        self.spec_bytes = (
-            0  #: size of the specs of all jobs, of groups that were added to them, of steps and of schedules
-        )
-        self.story_chars = 0  #: size of the older steps of all jobs
+        #: size of the specs of all jobs, of groups that were added to them, of steps and of schedules
+        self.spec_bytes = 0
+        self.attempt_log_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
         self.schedule_of: dict[int, str] = {}  #: name of the schedule, by uid of a run
