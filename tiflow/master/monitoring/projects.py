@@ -10,9 +10,8 @@ from typing import Final
 
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.tables import Tables
 from tiflow.sched.state.model import JOB_TERMINAL
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
 
 OTHER: Final = "other"

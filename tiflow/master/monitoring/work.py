@@ -14,11 +14,9 @@ from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
 from tiflow.sched.state import commands
-from tiflow.sched.state.commit import State
-from tiflow.sched.state.tables import Tables
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, group_spec, job_state
-from tiflow.sched.state.tables import GroupKey
+from tiflow.sched.state.tables import GroupKey, Tables
 from tiflow.spec.model import MASTER_GROUP
 
 _OLD_JOBS = (commands.RestoreJob, commands.UnarchiveJob)  #: they add jobs whose events were counted before
