@@ -32,7 +32,6 @@ from tiflow.sched.state.model import (
     Mark,
     Project,
     Schedule,
-    Storage,
     Submission,
 )
 from tiflow.spec.model import Millis
@@ -78,7 +77,6 @@ class Values:
     access: Access = NO_ACCESS  #: tokens, revocations and secrets
     marks: tuple[Mark, ...] = ()  #: digests at the revisions where the masters compare them, oldest first
     histories: tuple[History, ...] = ()  #: oldest first; (): the cluster was never restored
-    storage: Storage = Storage()  #: where archived jobs and checkpoints are stored
     files_from: str = ""  #: new checkpoint files must not have a lower name, see `apply.checkpoints`
 
 
@@ -122,9 +120,10 @@ class StateSchema(Schema[Never]):
     wall_ms: Millis = 0  #: wall clock of the leader at the newest entry, for display and schedules
     digest: int = 0  #: digest of all applied commands
     submissions_from_ms: Millis = 0  #: no submission at or after this log time was dropped from `submissions`
-    persisted: int = 0  #: revision up to which the metadata database is complete
+    persisted: int = 0  #: revision up to which the notes of deletions were dropped
     archived: int = 0  #: number of changes to the archive of the masters, see `apply.archive`
     pruned_total: int = 0  #: number of jobs that were ever pruned
+    expired_total: int = 0  #: number of jobs that have ever expired from the archive
     restored_from: str = ""  #: id of the lost cluster whose jobs were restored here; "": none
     #: log time at which the restore began. Executors of the lost cluster may still hold leases
     restored_at_ms: Millis = 0
