@@ -48,7 +48,7 @@ def measure(place: str, url: str) -> None:
 async def drive(
     address: str, uid: int, puts: int, callers: int, value: bytes, keys: int
 ) -> tuple[float, list[float]]:
-    holder = api.Holder(job_id="bench", uid=uid, attempt=1)
+    holder = api.CheckpointOwner(job_id="bench", uid=uid, attempt=1)
     waits_s: list[float] = []
     numbers = iter(range(puts))
     async with open_aio_channel(address, LocalKey.load("master", "bench"), []) as channel:

@@ -17,7 +17,7 @@ class Checkpoints:
     OutcomeUnknown, and can be repeated.
     """
 
-    def __init__(self, masters: MasterChannel, holder: api.Holder) -> None:
+    def __init__(self, masters: MasterChannel, holder: api.CheckpointOwner) -> None:
         self._masters = masters
         self._holder = holder
 

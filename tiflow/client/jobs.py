@@ -526,7 +526,7 @@ class JobMethods(ClusterMethods):
             holder: Name of the worker. Default: the job master.
             uid: Unique number of the submission. Default: the current job with this id.
         """
-        return Checkpoints(self._masters, api.Holder(job_id=id, uid=uid, name=holder, attempt=attempt))
+        return Checkpoints(self._masters, api.CheckpointOwner(job_id=id, uid=uid, name=holder, attempt=attempt))
 
     def _watch(self, id: str, uid: int, from_row: Callable[[], int]) -> Generator[JobUpdate, None, None]:
         """Yield updates until the job has ended. A later job with the same id is ignored."""

@@ -433,7 +433,7 @@ class StopWorkers(Request[None], frozen=True):
     settled: Count = 0
 
 
-class Holder(Struct, frozen=True, forbid_unknown_fields=True):
+class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
     """The owner of checkpoints: the job master (without a name) or a worker.
 
     An attempt that reads or writes fences all earlier ones. Attempt 0 is read-only and does not fence other attempts.
@@ -453,7 +453,7 @@ _CHECKPOINTS = Right(
 
 class PutCheckpoint(Request[None], frozen=True):
     right = _CHECKPOINTS
-    holder: Holder
+    holder: CheckpointOwner
     key: Text
     value: bytes
 
@@ -461,13 +461,13 @@ class PutCheckpoint(Request[None], frozen=True):
 class GetCheckpoint(Request[Checkpoint | None], frozen=True):
     right = _CHECKPOINTS
     reads = True
-    holder: Holder
+    holder: CheckpointOwner
     key: Text
 
 
 class DeleteCheckpoint(Request[None], frozen=True):
     right = _CHECKPOINTS
-    holder: Holder
+    holder: CheckpointOwner
     key: Text
 
 
@@ -476,7 +476,7 @@ class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
 
     right = _CHECKPOINTS
     reads = True
-    holder: Holder
+    holder: CheckpointOwner
     prefix: Text = ""
     after: Text = ""
     limit: Count = 1_000
@@ -842,7 +842,7 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
 
     right = Right(also=(EXECUTOR,), uid="holder.uid")
     reads = True
-    holder: Holder
+    holder: CheckpointOwner
     group: Text
     index: Count
 

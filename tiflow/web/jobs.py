@@ -237,7 +237,7 @@ async def list_events(call: Call) -> Events:
 async def list_checkpoints(call: Call) -> Checkpoints:
     call.master.allow_stale(False)  # only the leader reads them
     found = await call.ask(
-        api.ListCheckpoints(api.Holder(call.path["id"]), "", call.position(str, ""), call.query.size)
+        api.ListCheckpoints(api.CheckpointOwner(call.path["id"]), "", call.position(str, ""), call.query.size)
     )
     token = call.page_token(found[-1].key) if len(found) == call.query.size else ""
     return Checkpoints([one.info for one in found], token)

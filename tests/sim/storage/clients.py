@@ -7,7 +7,7 @@ from tests.sim.raft.clients import Clients
 from tests.sim.raft.ledger import Violation
 from tests.sim.storage.model import KEYS
 from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError
-from tiflow.master.archive.checkpoints import Holder
+from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.sched.state import commands
 from tiflow.sched.state.limits import ClusterLimits
 from tiflow.spec.model import Command, GroupSpec, JobSpec
@@ -34,11 +34,11 @@ class StorageClients(Clients):
         elif dice < 0.47 or not uids:
             request = (self._propose, self._job_command(master))
         elif dice < 0.55:
-            request = (self._get, Holder(rng.choice(list(self._model.jobs)[-6:]), "", 0), rng.choice(KEYS))
+            request = (self._get, ResolvedOwner(rng.choice(list(self._model.jobs)[-6:]), "", 0), rng.choice(KEYS))
         else:
             uid, name = rng.choice((min(uids), rng.choice(uids))), rng.choice(("", "", "worker"))
             attempt = self._model.jobs[uid].fences.get(name, 1) + rng.choice((-1, 0, 0, 0, 0, 0, 1))
-            request = (self._put if dice < 0.82 else self._get, Holder(uid, name, max(1, attempt)), rng.choice(KEYS))
+            request = (self._put if dice < 0.82 else self._get, ResolvedOwner(uid, name, max(1, attempt)), rng.choice(KEYS))
         task = master.loop.create_task(request[0](master, *request[1:]))
         if request[0] != self._expire and rng.random() < 0.1:  # the client gives up
             master.loop.call_later(rng.uniform(0, 0.03), task.cancel)
@@ -134,7 +134,7 @@ class StorageClients(Clients):
     async def read_all(self, master):
         with suppress(TiflowError):
             await asyncio.gather(
-                *(self._get(master, Holder(uid, "", 0), k) for uid in self._model.jobs for k in KEYS)
+                *(self._get(master, ResolvedOwner(uid, "", 0), k) for uid in self._model.jobs for k in KEYS)
             )
             return True
 
@@ -142,5 +142,5 @@ class StorageClients(Clients):
         """The files of the last writes become garbage only with a later write."""
         with suppress(TiflowError):
             job = await master.proposer.propose(self._submission(master))
-            await master.checkpoints.put(Holder(job.uid, "", 1), KEYS[0], b"last")
+            await master.checkpoints.put(ResolvedOwner(job.uid, "", 1), KEYS[0], b"last")
             return True

@@ -16,7 +16,7 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.checkpoints import Holder
+from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.meta.tables import PROJECTION
 from tiflow.rpc import api
 from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJob, SubmitJob
@@ -45,7 +45,7 @@ async def expire_all(archive: Archive) -> None:
 
 async def test_the_database_has_the_newest_checkpoints_even_if_the_leader_changes(master: Master, url: str):
     uid = master.cluster.submit("j").uid
-    holder = Holder(uid, "", 1)
+    holder = ResolvedOwner(uid, "", 1)
     async with master.leading(url) as archive:
         for key, value in (("large", LARGE[1:]), ("small", b"1"), ("gone", b""), ("same", LARGE), ("large", LARGE)):
             await archive.checkpoints.put(holder, key, value)
@@ -68,7 +68,7 @@ async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(
     cluster.event(placement, "failed", 1, 2, error="☃", final=True)
     async with master.leading() as archive:
         for key, value in (("large", LARGE), ("small", b"1")):
-            await archive.checkpoints.put(Holder(job.uid, "", 1), key, value)
+            await archive.checkpoints.put(ResolvedOwner(job.uid, "", 1), key, value)
         assert await archive.prune_once() == 1
         events = await archive.events(job, (0, 0), 1_000)
         listed = (await list_jobs(master.state, archive, api.ListJobs())).jobs
@@ -83,13 +83,13 @@ async def test_a_new_database_receives_the_archive_and_answers_for_expired_jobs(
         assert await archive.events(found.jobs["old"], (0, 0), 1_000) == events
         assert len(events.events) > 80
         assert (await list_jobs(master.state, archive, api.ListJobs())).jobs == listed
-        reader = Holder(job.uid, "", 0)
+        reader = ResolvedOwner(job.uid, "", 0)
         assert [one.key for one in await archive.checkpoints.list(reader, "", "", 0)] == ["large", "small"]
         assert (await archive.checkpoints.get(reader, "large")).value == LARGE
         with pytest.raises(FailedPrecondition, match="job old has expired"):
             await archive.unarchive("old")
         new = cluster.apply(SubmitJob(JobSpec("new", GROUPS), "token", cluster.now_ms, from_uid=job.uid))
-        assert (await archive.checkpoints.get(Holder(new.uid, "", 1), "large")).value == LARGE
+        assert (await archive.checkpoints.get(ResolvedOwner(new.uid, "", 1), "large")).value == LARGE
 
 
 async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: str):
@@ -98,7 +98,7 @@ async def test_a_job_expires_only_when_the_database_has_it(master: Master, url: 
         await mirrored(archive)
         before_archiving = backup(url)
     async with master.leading(url, writes=False) as archive:
-        await archive.checkpoints.put(Holder(job.uid, "", 1), "last", b"1")
+        await archive.checkpoints.put(ResolvedOwner(job.uid, "", 1), "last", b"1")
         assert await archive.prune_once() == 1
         assert await archive.expire_once() == 0, "the database has this version of the job, but not its checkpoint"
         assert archive.mirror.status()["behind"]
@@ -125,7 +125,7 @@ async def test_no_job_expires_by_an_untrusted_clock_or_during_a_backup(master: M
 async def test_the_size_limit_counts_large_checkpoints(master: Master):
     async with master.leading(in_archive_ms=1 << 40, archive_bytes_max=len(LARGE)) as archive:
         large = finished(master.cluster, "large")
-        await archive.checkpoints.put(Holder(large.uid, "", 1), "key", LARGE)
+        await archive.checkpoints.put(ResolvedOwner(large.uid, "", 1), "key", LARGE)
         master.cluster.now_ms += 1
         finished(master.cluster, "small")
         await archive.prune_once()

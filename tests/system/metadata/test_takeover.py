@@ -13,7 +13,7 @@ from tests.unit.sched.test_prune import finished
 from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, OutcomeUnknown
-from tiflow.master.archive.checkpoints import Holder
+from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
 from tiflow.meta.tables import JOBS, open_engine
 from tiflow.meta.takeover import adopt, find
@@ -58,7 +58,7 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
         lost.cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "pool", lost.cluster.now_ms))
         lost.cluster.apply(SubmitJob(JobSpec("heir", GROUPS), "heir", lost.cluster.now_ms, from_uid=done.uid))
         for uid, key, value in ((good.uid, "small", b"1"), (good.uid, "large", LARGE), (done.uid, "small", b"2")):
-            await archive.checkpoints.put(Holder(uid, "", 3), key, value)
+            await archive.checkpoints.put(ResolvedOwner(uid, "", 3), key, value)
         await mirrored(archive)
     engine = open_engine(url)
     with engine.begin() as connection:
@@ -76,7 +76,7 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
     async with new.leading(url) as archive:
         await mirrored(archive)
         for id, key, value in (("good", "small", b"1"), ("good", "large", LARGE), ("heir", "small", b"2")):
-            assert (await archive.checkpoints.get(Holder(jobs[id].uid, "", 1), key)).value == value
+            assert (await archive.checkpoints.get(ResolvedOwner(jobs[id].uid, "", 1), key)).value == value
         assert (await archive.job("done")).jobs["done"].uid == done.uid
     states = {row.id: row.state for row in in_database(url).values()}
     assert states == {"good": "Created", "bare": "Failed", "done": "Finished", "pool": "Paused", "heir": "Created"}

@@ -157,7 +157,7 @@ def use_pool(ask: Ask) -> None:
 
 def use_long_running_job(ask: Ask) -> None:
     master = replace(NOWHERE, name="master", work=Framework("fake", "", b"\x80"))
-    spec, holder = JobSpec("long", (master,), open=True), api.Holder("long", attempt=1)
+    spec, holder = JobSpec("long", (master,), open=True), api.CheckpointOwner("long", attempt=1)
     ask(api.SubmitJob(spec, *token()))
     ask(api.PutCheckpoint(holder, "key", b"value"))
     for kind in (api.GetCheckpoint, api.ListCheckpoints, api.DeleteCheckpoint):

@@ -168,13 +168,13 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     admin._masters.call(schedule("theirs", "red"))
     eventually(lambda: not archived or (job.info().ended_at_ms and admin.cluster_status().archived > before))
     spec = JobSpec(job.id, (GROUP,), project="red")
-    objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.Holder(job.id)}
+    objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.CheckpointOwner(job.id)}
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
     bodies = {name: body for name, body in bodies.items() if not name.endswith("Blobs")}  # see test_blob_rights
     mixed = (  # one field names an object of the caller, and the other one does not
         api.WatchJob(own.id, job.uid),
         api.RerunLost(own.id, job.uid, 0, 0),
-        api.GetCheckpoint(api.Holder(own.id, job.uid, "", 9), "key"),
+        api.GetCheckpoint(api.CheckpointOwner(own.id, job.uid, "", 9), "key"),
         api.ContinueJob(replace(spec, id="new", project="blue"), job.id, "t", 1),
         api.UpdateJob(replace(spec, project="blue")),
         api.SubmitJob(replace(spec, id="theirs-20990101T000000Z", project="blue"), "t", 1),

@@ -441,10 +441,10 @@ def _key(member: MemberProcess, name: str) -> Key:
         raise InvalidArgument(str(error)) from None
 
 
-def _holder(member: MemberProcess) -> api.Holder:
+def _holder(member: MemberProcess) -> api.CheckpointOwner:
     assignment = member.run.assignment
     name = MASTER if member.is_master else f"{assignment.group}/{member.run.start}"
-    return api.Holder(job_id=assignment.job_id, uid=assignment.job_uid, name=name, attempt=assignment.attempt)
+    return api.CheckpointOwner(job_id=assignment.job_id, uid=assignment.job_uid, name=name, attempt=assignment.attempt)
 
 
 def _row(member: pb.Member) -> WorkerRow:

@@ -138,7 +138,7 @@ def check_placed(state: State, executor: Principal, request: Any) -> None:
     if type(request) is api.FindOutputs:
         _check_has_inputs(state, executor, request)
         return
-    holder = getattr(request, "holder", None) or api.Holder("", request.uid, MASTER, request.attempt)
+    holder = getattr(request, "holder", None) or api.CheckpointOwner("", request.uid, MASTER, request.attempt)
     for row in state.placements_on(state.names.get(executor.name, "")):
         if (row.uid, row.attempt) == (holder.uid, holder.attempt):
             left = (index for index in range(row.start, row.stop) if row.has(index))

@@ -12,7 +12,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Outcome
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
 from tiflow.master.api.jobs import JobService
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.checkpoints import Holder
+from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_policy import with_retry_policy
 from tiflow.rpc import api
@@ -213,7 +213,7 @@ class MemberService:
         archive, holder = await self._checkpoints(request.holder)
         return await archive.checkpoints.list(holder, request.prefix, request.after, request.limit)
 
-    async def _checkpoints(self, holder: api.Holder) -> tuple[Archive, Holder]:
+    async def _checkpoints(self, holder: api.CheckpointOwner) -> tuple[Archive, ResolvedOwner]:
         """Return the archive and the holder as it is identified there. Raises NotFound."""
         state = self._context.state
         if holder.attempt == 0 or not holder.uid or state.job_of(holder.uid) is None:
@@ -226,4 +226,4 @@ class MemberService:
             uid = holder.uid
         if self._context.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
-        return self._context.archive, Holder(uid, holder.name, holder.attempt)
+        return self._context.archive, ResolvedOwner(uid, holder.name, holder.attempt)

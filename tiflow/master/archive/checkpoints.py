@@ -40,8 +40,8 @@ COMMAND_BYTES, COMMAND_PUTS = 1 << 20, 500
 GROUP_S = 0.004
 
 
-class Holder(Struct, frozen=True):
-    """The job master or worker that reads and writes checkpoints."""
+class ResolvedOwner(Struct, frozen=True):
+    """The job master or worker that reads and writes checkpoints, after its job was found by uid."""
 
     uid: int  #: uid of the job
     name: str  #: name of the worker; "": the job master
@@ -73,7 +73,7 @@ class ReplicatedCheckpoints:
         self._inline_bytes = 0  #: in commands that are not applied yet
         self._busy_until_s: dict[int, float] = {}  #: by job uid: when its writes so far would end at the highest rate
 
-    async def put(self, holder: Holder, key: str, value: bytes | None) -> None:
+    async def put(self, holder: ResolvedOwner, key: str, value: bytes | None) -> None:
         """Write a checkpoint durably; `value` None deletes it. Raises FailedPrecondition if a later attempt has
         replaced this one."""
         size = check_write(holder, key, value, self._queued_bytes)
@@ -89,7 +89,7 @@ class ReplicatedCheckpoints:
         finally:
             self._queued_bytes -= size
 
-    async def get(self, holder: Holder, key: str) -> Checkpoint | None:
+    async def get(self, holder: ResolvedOwner, key: str) -> Checkpoint | None:
         """Return a checkpoint, or None. Raises FailedPrecondition if a later attempt has replaced this one."""
         check_key(key)
         await self._begin_read(holder)
@@ -101,7 +101,7 @@ class ReplicatedCheckpoints:
         value = await self._values.read(saved.file) if saved.file else saved.value
         return Checkpoint(key, value, saved.size, saved.attempt, saved.at_ms)
 
-    async def list(self, holder: Holder, prefix: str, after: str, limit: int) -> Sequence[Checkpoint]:
+    async def list(self, holder: ResolvedOwner, prefix: str, after: str, limit: int) -> Sequence[Checkpoint]:
         """Return checkpoints without their values, ordered by key."""
         await self._begin_read(holder)
         saved = await self._saved(holder.uid)
@@ -187,7 +187,7 @@ class ReplicatedCheckpoints:
         if busy[oldest := next(iter(busy))] < now_s:
             del busy[oldest]
 
-    async def _begin_read(self, holder: Holder) -> None:
+    async def _begin_read(self, holder: ResolvedOwner) -> None:
         """Fence earlier attempts, and wait until the state is current. For attempt 0 the caller has waited."""
         holder = qualified(self._machine.state, holder)
         if not holder.attempt:
@@ -199,7 +199,7 @@ class ReplicatedCheckpoints:
             await self.write(WriteCheckpoints(holder.uid, holder.name, holder.attempt))
         self._job(holder)
 
-    def _job(self, holder: Holder) -> Job:
+    def _job(self, holder: ResolvedOwner) -> Job:
         """Return the job of a holder. Raises NotFound, and FailedPrecondition if its attempt was replaced."""
         state = self._machine.state
         if (job := state.job_of(holder.uid)) is None:
@@ -218,7 +218,7 @@ class ReplicatedCheckpoints:
         return saved
 
 
-def check_write(holder: Holder, key: str, value: bytes | None, queued_bytes: int) -> int:
+def check_write(holder: ResolvedOwner, key: str, value: bytes | None, queued_bytes: int) -> int:
     """Return the size of the value. Raises InvalidArgument, ResourceExhausted."""
     check_key(key)
     if holder.attempt < 1:
@@ -236,7 +236,7 @@ def check_key(key: str) -> None:
         raise InvalidArgument(f"key {key[:40]!r}: must have 1 to 255 printable ASCII characters without spaces")
 
 
-def qualified(state: State, holder: Holder) -> Holder:
+def qualified(state: State, holder: ResolvedOwner) -> ResolvedOwner:
     """Add the position of the worker's group to the holder's name. The name of a worker can be reused once it was
     forgotten. Attempts then start over, so each group needs its own fences."""
     if not NAME.fullmatch(holder.name):
@@ -249,4 +249,4 @@ def qualified(state: State, holder: Holder) -> Holder:
     group = state.groups.get((holder.uid, name))
     if group is None:
         raise Unavailable(f"worker {holder.name} of the job with uid {holder.uid} not found")
-    return Holder(holder.uid, f"{holder.name}{GROUP_SEPARATOR}{group.position}", holder.attempt)
+    return ResolvedOwner(holder.uid, f"{holder.name}{GROUP_SEPARATOR}{group.position}", holder.attempt)
