@@ -38,7 +38,11 @@ class StorageClients(Clients):
         else:
             uid, name = rng.choice((min(uids), rng.choice(uids))), rng.choice(("", "", "worker"))
             attempt = self._model.jobs[uid].fences.get(name, 1) + rng.choice((-1, 0, 0, 0, 0, 0, 1))
-            request = (self._put if dice < 0.82 else self._get, ResolvedOwner(uid, name, max(1, attempt)), rng.choice(KEYS))
+            request = (
+                self._put if dice < 0.82 else self._get,
+                ResolvedOwner(uid, name, max(1, attempt)),
+                rng.choice(KEYS),
+            )
         task = master.loop.create_task(request[0](master, *request[1:]))
         if request[0] != self._expire and rng.random() < 0.1:  # the client gives up
             master.loop.call_later(rng.uniform(0, 0.03), task.cancel)

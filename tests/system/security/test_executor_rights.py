@@ -153,7 +153,9 @@ def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
     assert "PERMISSION_DENIED" not in callers.walk(own, callers.follower, bodies(1)).values()
     for tls, attempt in ((other, 1), (other, 0), (own, 0), (own, 4_000_000_000)):
         assert set(callers.walk(tls, callers.follower, bodies(attempt)).values()) == {"PERMISSION_DENIED"}
-    _, ticket = callers.client(own)._masters.call(api.FindMember(api.CheckpointOwner(job.id, job.uid, "", 1), "master", 0))
+    _, ticket = callers.client(own)._masters.call(
+        api.FindMember(api.CheckpointOwner(job.id, job.uid, "", 1), "master", 0)
+    )
     assert served(callers, own, ticket, job.uid, attempt=1, to="x") == {"Deliver", "AskMember"}
     assert served(callers, own, ticket, job.uid, attempt=1, to="x", sender="worker-0") == {"AskMember"}
     assert not served(callers, own, ticket, job.uid + 1, attempt=1)

@@ -444,7 +444,9 @@ def _key(member: MemberProcess, name: str) -> Key:
 def _holder(member: MemberProcess) -> api.CheckpointOwner:
     assignment = member.run.assignment
     name = MASTER if member.is_master else f"{assignment.group}/{member.run.start}"
-    return api.CheckpointOwner(job_id=assignment.job_id, uid=assignment.job_uid, name=name, attempt=assignment.attempt)
+    return api.CheckpointOwner(
+        job_id=assignment.job_id, uid=assignment.job_uid, name=name, attempt=assignment.attempt
+    )
 
 
 def _row(member: pb.Member) -> WorkerRow:
