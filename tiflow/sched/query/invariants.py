@@ -22,6 +22,7 @@ from tiflow.sched.state.model import (
     job_state,
 )
 from tiflow.sched.state.room import blocked_max, room_max
+from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.steps import ANY
 
@@ -215,7 +216,7 @@ def _check_indexes(state: State) -> None:
     """Check that the indexes equal those of a replica that starts from a snapshot, in the same order where needed."""
     fresh = State()
     fresh.now_ms = state.now_ms
-    for table in ("jobs", "groups", "placements", "retries", "executors", "schedules", "results", "attempt logs"):
+    for table in ("jobs", "groups", "placements", "retries", "results", *PLAIN_TABLES):
         setattr(fresh, table, getattr(state, table))
     for job_uid, job in state.steps.jobs.items():
         for number, step in job.steps.items():
