@@ -321,7 +321,8 @@ class Job:
         task.process, task.state, task.started_s = process, "running", asyncio.get_running_loop().time()
         rows = [self._row(other) for other in self._tasks.values() if other is not task] if not task.kind else None
         log = structlog.get_logger().bind(job="job", task=task.shown, attempt=attempt)
-        process.work = asyncio.create_task(run_member(self._class_of(task), about, process.connect, rows, log))
+        running = run_member(self._class_of(task), about, process.connect, rows, log)
+        process.work = asyncio.create_task(running)  # noqa: TID251  stands for a process
         process.sent_rows = {row.name: row for row in rows or ()}
         self._notify_master(task)
         try:
@@ -543,7 +544,7 @@ class Job:
         if self._closing:
             work.close()
             return
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(work)  # noqa: TID251  `_on_done` fails the test
         self._background.add(task)
         task.add_done_callback(self._on_done)
 
@@ -648,7 +649,7 @@ class _Process:
 
     async def wait_for_reply(self, handling: Awaitable[T]) -> T:
         """Return the result of `handling`. Raises Unavailable if the process dies first."""
-        work = asyncio.ensure_future(handling)
+        work = asyncio.ensure_future(handling)  # noqa: TID251  awaited below
         await asyncio.wait((work, self._dead), return_when=asyncio.FIRST_COMPLETED)
         if not work.done():
             work.cancel()

@@ -53,4 +53,6 @@ class Pool:
 
 
 def _started(argument: object) -> object:
-    return asyncio.ensure_future(argument) if inspect.iscoroutine(argument) else argument
+    if inspect.iscoroutine(argument):
+        return asyncio.ensure_future(argument)  # noqa: TID251  a task of the user's program
+    return argument

@@ -261,7 +261,7 @@ class Runtime:
                 self._hook_task = None
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(work)  # noqa: TID251  an exception fails the attempt; see `_succeeds`
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

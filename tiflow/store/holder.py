@@ -13,6 +13,7 @@ from typing import BinaryIO, TypeAlias
 import structlog
 from msgspec.structs import replace
 
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.routes import through_masters
@@ -68,6 +69,7 @@ class Holder:
         self._in_use, self._open_result = in_use, open_result
         self._machine = machine()
         self._series = ""  #: "": the leader knows nothing of this store
+        self._reports = Scope("blob reports")
         self._reporting = asyncio.Lock()  # one at a time, so that orders are older than the next report
         self._is_leaving = False
         self.fetched_bytes = 0  #: from other holders, since the start
@@ -185,7 +187,7 @@ class Holder:
     async def _reported(self) -> None:
         """Report changes before a reply, so that the leader knows them when the caller asks it."""
         if self.store.changed or self._reporting.locked():
-            reporting = asyncio.ensure_future(self._report_changes())
+            reporting = self._reports.spawn(self._report_changes())
             await asyncio.wait([reporting], timeout=REPORTED_S_MAX)
 
     async def _report_changes(self) -> None:

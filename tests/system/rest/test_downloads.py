@@ -91,7 +91,7 @@ def test_only_reads_are_relayed_and_only_to_the_registered_executor(cluster):
         next(client._masters.stream(lambda: api.ReadExecutor(executor.uid, "ReadItems")))
     with pytest.raises(Unavailable, match="is gone"):
         next(cluster.client(timeout_s=0.1)._masters.stream(lambda: api.ReadExecutor(executor.address, "OwnLog")))
-    with closing(grpc.insecure_channel(executor.address)) as channel:  # noqa: TID251
+    with closing(grpc.insecure_channel(executor.address)) as channel:
         for method in REPLIES:
             with pytest.raises(grpc.RpcError, match="leads to another executor"):
                 next(call_executor(channel, "other", method, b""))

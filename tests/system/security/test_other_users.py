@@ -30,7 +30,7 @@ def test_another_user_can_neither_call_nor_read_nor_replace_a_master(
     other = LocalKey(f"{tmp_path}/key", "master", "m1")
 
     def codes(options: list[tuple[str, str]]) -> set[str]:
-        with grpc.insecure_channel(address, options) as channel:  # noqa: TID251
+        with grpc.insecure_channel(address, options) as channel:
             calls = (channel.unary_unary(path).future(b"\xc1", 60, FORGED) for path in PATHS.values())
             return {call.code().name for call in calls}
 

@@ -225,7 +225,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     if "signals" in promised or row == "ordinary-off":
         assert bool(pending >> signal.SIGURG - 1) == (row == "ordinary-off"), "kill -1"
     if "files" in promised or row == "root-off":
-        async with grpc.aio.insecure_channel(executor.address) as channel:  # noqa: TID251
+        async with grpc.aio.insecure_channel(executor.address) as channel:
             for path, is_read in ((site.settings, row == "root-off"), (site.program, True)):
                 call = ExecutorStub(channel).ReadItems(pb.ReadItemsRequest(file=str(path)))
                 assert await call.code() == (grpc.StatusCode.OK if is_read else grpc.StatusCode.INVALID_ARGUMENT)

@@ -190,7 +190,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
     (tmp_path / "loop").mkdir()
     for name in "ab":
         (tmp_path / "loop" / name).symlink_to(".")
-    async with grpc.aio.insecure_channel(executor.address) as channel:  # noqa: TID251
+    async with grpc.aio.insecure_channel(executor.address) as channel:
         read = ExecutorStub(channel).ReadItems
         endless = pb.ReadItemsRequest(glob=f"{tmp_path}/loop/{'*/' * 30}x")
         await asyncio.gather(*(read(endless, timeout=0.3) for _ in range(20)), return_exceptions=True)
@@ -214,7 +214,7 @@ async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
 
     assert {end.kind for end in leader.ends().values()} == {"succeeded"}
     whole = "".join(f"{number}\n" for number in range(1, 100_001)).encode()
-    async with grpc.aio.insecure_channel(executor.address) as channel:  # noqa: TID251
+    async with grpc.aio.insecure_channel(executor.address) as channel:
         for job_uid, bytes_max in ((1, 200_000), (2, 100_000)):
             request = pb.LogsRequest(job_uid=job_uid, group="g", index=0, stream="stdout")
             data = b"".join([chunk.data async for chunk in ExecutorStub(channel).Logs(request)])

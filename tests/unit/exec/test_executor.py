@@ -109,7 +109,7 @@ async def test_logs_are_followed_until_the_task_ends(start, leader, tmp_path):
     await leader.until(lambda: leader.started(1))
 
     received = b""
-    async with grpc.aio.insecure_channel(executor.address) as channel:  # noqa: TID251
+    async with grpc.aio.insecure_channel(executor.address) as channel:
         async for chunk in ExecutorStub(channel).Logs(pb.LogsRequest(job_uid=1, group="g", index=0, follow=True)):
             received += chunk.data
             assert (chunk.stream, chunk.attempt) == ("stdout", 1)

@@ -155,9 +155,9 @@ async def _stream(port, credentials=None, **options):
     arguments = [(f"grpc.{name}", value) for name, value in options.items()]
     target = f"127.0.0.1:{port}"
     channel = (
-        grpc.aio.insecure_channel(target, arguments)  # noqa: TID251
+        grpc.aio.insecure_channel(target, arguments)
         if credentials is None
-        else grpc.aio.secure_channel(target, credentials, arguments)  # noqa: TID251
+        else grpc.aio.secure_channel(target, credentials, arguments)
     )
     async with channel:
         call = RaftStub(channel).Stream(compression=grpc.Compression.Gzip)

@@ -80,7 +80,7 @@ async def test_a_caller_with_a_newer_protocol_is_refused_with_a_reason(tmp_path)
     members = (Member("m1", f"127.0.0.1:{port}"), Member("m2", "m2.example:1"))
     async with (
         running("m1", members, tmp_path, server) as node,
-        grpc.aio.insecure_channel(f"127.0.0.1:{port}") as peer,  # noqa: TID251
+        grpc.aio.insecure_channel(f"127.0.0.1:{port}") as peer,
     ):
         call = raft_pb2_grpc.RaftStub(peer).Stream()
         await call.write(pb.Batch(hello=hello(**TOO_NEW)))

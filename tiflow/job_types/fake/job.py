@@ -175,7 +175,7 @@ def _status_of(worker: WorkerView) -> dict[str, Any]:
 
 async def _run_with_helpers(helpers: list[Coroutine[Any, Any, None]], work: Coroutine[Any, Any, None]) -> None:
     """Run helpers until `work` has returned. An exception of a helper is raised, too."""
-    async with asyncio.TaskGroup() as group:
+    async with asyncio.TaskGroup() as group:  # noqa: TID251  a job type uses only public names
         tasks = [group.create_task(helper) for helper in helpers]
         await work
         for task in tasks:
