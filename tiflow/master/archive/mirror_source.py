@@ -28,9 +28,9 @@ from tiflow.meta.records import Batch, JobVersion, Position
 from tiflow.sched.apply.checkpoints import COPIED, has_inherited
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.prune import archive_of, spec_size
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, JobEvents, Saved
+from tiflow.sched.state.tables import Tables
 
 BATCH_JOBS = 100  #: jobs from the state in one batch; the event loop collects them without a pause
 BATCH_BYTES = 8 << 20  #: approximate size of their specs
@@ -181,7 +181,7 @@ class MirrorSource:
         return found
 
 
-def _changed_jobs(state: State, after: int) -> tuple[int, list[Job], tuple[int, ...]]:
+def _changed_jobs(state: Tables, after: int) -> tuple[int, list[Job], tuple[int, ...]]:
     """Return the revision at which the next batch ends, the jobs that were written up to then, and the uids of the
     jobs that were deleted."""
     changed = state.changed_since(after, BATCH_JOBS)
@@ -204,7 +204,7 @@ def _changed_jobs(state: State, after: int) -> tuple[int, list[Job], tuple[int, 
     return revision, jobs, tuple(deleted)
 
 
-def _builder(state: State, job: Job, checkpoints: _Checkpoints | None = None) -> _Builder:
+def _builder(state: Tables, job: Job, checkpoints: _Checkpoints | None = None) -> _Builder:
     archive = archive_of(state, job) if job.ended_at_ms else None
     return partial(_current_version, job, state.groups_of(job), state.events.get(job.uid), archive, checkpoints)
 
@@ -213,7 +213,7 @@ def _current_version(
     job: Job,
     groups: tuple[Group, ...],
     events: JobEvents | None,
-    archive: State | None,
+    archive: Tables | None,
     checkpoints: _Checkpoints | None,
 ) -> JobVersion:
     return JobVersion(

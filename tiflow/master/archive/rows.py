@@ -9,12 +9,12 @@ from tiflow.master.views.jobs import pack_info
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import EventRow, JobRow
 from tiflow.sched.query.tasks import job_type
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import Group, Job, JobEvents, job_state, progress
 from tiflow.sched.state.result_table import ResultTable
 from tiflow.sched.state.snapshot import encode_state
 from tiflow.sched.state.step_table import StepTable
+from tiflow.sched.state.tables import Tables
 
 ROW_BYTES = 150  #: approximate size of a row with its index entries, apart from its long values
 
@@ -32,12 +32,12 @@ def record_of(change: ArchiveChange) -> JobRecord:
     return JobRecord(change.uid, replace(row, archived_bytes=size), events, body, change.checkpoints)
 
 
-def pack_archive(archive: State) -> bytes:
+def pack_archive(archive: Tables) -> bytes:
     """Serialize a state for `queries.unpack_archive`."""
     return zlib.compress(b"".join(encode_state(archive)), level=1)
 
 
-def pack_for_mirror(archive: State) -> bytes:
+def pack_for_mirror(archive: Tables) -> bytes:
     """Serialize only the metadata of an ended job: its errors stay, but its results, its steps and the arguments of
     a pool's calls do not. This changes `archive`, which must be a copy."""
     (job,) = archive.jobs.values()

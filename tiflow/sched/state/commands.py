@@ -20,6 +20,7 @@ from tiflow.sched.state.model import (
     WEIGHT_MAX,
     AccessToken,
     ArchivedJob,
+    AttemptLog,
     Group,
     ItemsRead,
     Job,
@@ -29,7 +30,6 @@ from tiflow.sched.state.model import (
     Saved,
     Secret,
     Signal,
-    Story,
 )
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
@@ -440,7 +440,7 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     rows: tuple[ResultRow, ...] = ()
     checkpoints: tuple[Saved, ...] = ()
     fences: dict[str, int] = {}
-    story: Story | None = None
+    attempt_log: AttemptLog | None = None
     job: Job | None = None
     steps: tuple[Step, ...] = ()
     signals: tuple[Signal, ...] = ()
