@@ -26,7 +26,7 @@ PLANTS = {
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.01, "slow_threads": 0.01, "members": 3, "clients": 0.3, "database": False},
-        seeds=(11,),
+        seeds=(31,),
     ),
     "change-skipped": Plant(
         (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
@@ -104,7 +104,7 @@ PLANTS = {
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
         changes={"slow_threads": 0.002, "members": 3, "clients": 0.7, "pace_s": 0.02, "database": False},
-        seeds=(0,),
+        seeds=(6,),
     ),
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
@@ -129,7 +129,7 @@ PLANTS = {
     "checkpoints-not-mirrored-again": Plant(
         (Edit(Projector, "_failed", "self._source.restart()", "pass"),),
         changes=_DATABASE | {"stop_database": 0.02, "members": 3},
-        seeds=(0,),
+        seeds=(4,),
     ),
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
