@@ -70,7 +70,7 @@ def test_paths_and_variables_in_a_message_need_not_be_utf8():
     with agent_end, guardian_end:
         agent_end.sendall(protocol.frame(sent))
 
-        assert list(protocol.Reader(guardian_end, protocol.Request).read()) == [(sent, [])]
+        assert list(protocol.Reader(guardian_end).read()) == [(sent, [])]
 
 
 def test_the_reaper_is_forked_before_any_library_is_loaded():
@@ -98,7 +98,7 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(s
         guard._handle(STARTS[op], [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
 
         guard._flush()
-        answers = [answer for answer, _ in protocol.Reader(agent_end, protocol.Response).read()]
+        answers = [answer for answer, _ in protocol.Reader(agent_end).read()]
         why = "no process could be started: Resource temporarily unavailable"
         assert answers == [protocol.Alive(), protocol.StartFailed("c1", why, final=False)]
         assert len(os.listdir("/proc/self/fd")) == files

@@ -36,7 +36,7 @@ class GuardianClient:
         #: the reaper: the leader of the guardian's process group, which outlives the guardian
         self._process = process
         self._sock = sock
-        self._reader = protocol.Reader[protocol.Response](sock, protocol.Response)
+        self._reader = protocol.Reader[protocol.Response](sock)
         self._kill_requests: list[asyncio.Future[None]] = []
         self._pids: asyncio.Future[dict[str, int]] | None = None
         self._helpers: dict[str, asyncio.Future[protocol.ChildEnded]] = {}  #: the ends of helper processes, by token

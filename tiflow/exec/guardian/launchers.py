@@ -75,4 +75,4 @@ def receive(sock: socket.socket) -> tuple[StartCommand, list[int]]:
         os._exit(0)
     for fd in fds:
         os.set_inheritable(fd, False)
-    return protocol.decode(data, StartCommand), fds
+    return protocol.decode(data), fds

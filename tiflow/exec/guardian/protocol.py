@@ -235,6 +235,7 @@ def _signal_name(signum: int) -> str:
 
 M = TypeVar("M", bound=Message)
 
+_CLASSES = {kind.__name__: kind for kind in Message.__subclasses__()}  #: by tag
 _HEADER = struct.Struct("!IB")  #: the size of the message, and the number of its descriptors
 _FD = struct.Struct("i")
 _ANCILLARY_BYTES = socket.CMSG_SPACE(64 * _FD.size)  #: for at most 64 descriptors per read; a message has up to four
@@ -246,9 +247,9 @@ def encode(message: Message) -> bytes:
     return marshal.dumps(to_builtins(message))
 
 
-def decode(data: bytes | bytearray, kind: Any) -> Any:
-    """Decode a message. `kind` is its class, or a union of classes."""
-    return convert(marshal.loads(data), kind)
+def decode(data: bytes | bytearray) -> Any:
+    fields = marshal.loads(data)
+    return convert(fields, _CLASSES[fields["type"]])  # given a union, `convert` would analyze it for each message
 
 
 def frame(message: Message, fd_count: int = 0) -> bytes:
@@ -257,10 +258,9 @@ def frame(message: Message, fd_count: int = 0) -> bytes:
 
 
 class Reader(Generic[M]):
-    """Reads frames from a socket. `kind` is the union of the messages that may arrive."""
+    """Reads frames from a socket. `M` is the union of the messages that may arrive."""
 
-    def __init__(self, sock: socket.socket, kind: Any) -> None:
-        self._kind = kind
+    def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self._buffer = bytearray()
         self._fds: deque[int] = deque()
@@ -277,7 +277,7 @@ class Reader(Generic[M]):
                 end = _HEADER.size + size
                 if len(self._buffer) < end:
                     break
-                message = decode(self._buffer[_HEADER.size : end], self._kind)
+                message = decode(self._buffer[_HEADER.size : end])
                 del self._buffer[:end]
                 # descriptors arrive with the first byte of their message, and in order
                 yield message, [self._fds.popleft() for _ in range(fd_count)]

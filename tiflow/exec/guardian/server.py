@@ -53,7 +53,7 @@ class Guardian:
         self._agent = agent
         self._cgroups = cgroups
         self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
-        self._reader = protocol.Reader[protocol.Request](agent, protocol.Request)
+        self._reader = protocol.Reader[protocol.Request](agent)
         self._unsent = bytearray()
         self._settings: worker.Settings | None = None  #: of all worker processes
         self._final_report = ""  #: report to send when the agent has died; "": none
