@@ -26,7 +26,7 @@ def main() -> None:
     server = new_server(sync=True)
     try:
         server.start()
-        measure("MariaDB", server.create_database(f"tiflow_{uuid4().hex[:12]}"))
+        measure("mirrored to MariaDB", server.create_database(f"tiflow_{uuid4().hex[:12]}"))
     finally:
         server.remove()
 
@@ -48,7 +48,7 @@ def measure(place: str, url: str) -> None:
 async def drive(
     address: str, uid: int, puts: int, callers: int, value: bytes, keys: int
 ) -> tuple[float, list[float]]:
-    holder = api.Holder(job_id="bench", uid=uid, attempt=1)
+    holder = api.CheckpointOwner(job_id="bench", uid=uid, attempt=1)
     waits_s: list[float] = []
     numbers = iter(range(puts))
     async with open_aio_channel(address, LocalKey.load("master", "bench"), []) as channel:

@@ -373,7 +373,7 @@ def _directory(data_dir: str | None, temporary: bool, stack: ExitStack) -> Path:
 def _delete_cluster(directory: Path) -> None:
     """Delete only the files of the cluster, because the directory may also contain files of the user."""
     for path in directory.iterdir():
-        if not re.fullmatch(r"[me]\d+(\.log)?|metadata\.db.*", path.name):
+        if not re.fullmatch(r"[me]\d+(\.log)?", path.name):
             continue
         if path.is_dir() and not path.is_symlink():
             remove_tree(str(path))
@@ -387,8 +387,7 @@ def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack
     logs = [directory / f"{child.name}.log" for child in children]
     for log in logs:
         log.touch()
-    for path in (*logs, *directory.glob("metadata.db*")):
-        path.chmod(0o600)
+        log.chmod(0o600)
     mode = directory.stat().st_mode
     with suppress(PermissionError):  # it belongs to another user; the executors report it if tasks cannot pass
         directory.chmod(mode | 0o011)

@@ -10,14 +10,14 @@ PAGE = 1_000
 
 
 class Checkpoints:
-    """The key-value pairs of a job, stored by the masters or in their database. See `Client.checkpoints`.
+    """The key-value pairs of a job, stored by the masters. See `Client.checkpoints`.
 
     The first call of a later attempt fences all earlier ones, whose calls then raise FailedPrecondition. If the
     storage is unavailable, calls wait for up to the client's `timeout_s`. Then they raise Unavailable or
     OutcomeUnknown, and can be repeated.
     """
 
-    def __init__(self, masters: MasterChannel, holder: api.Holder) -> None:
+    def __init__(self, masters: MasterChannel, holder: api.CheckpointOwner) -> None:
         self._masters = masters
         self._holder = holder
 

@@ -55,7 +55,6 @@ from tiflow.spec.views import (
     JobUpdate,
     MasterInfo,
     MemberReply,
-    MoveInfo,
     PoolInfo,
     ProjectInfo,
     ScheduleInfo,
@@ -434,7 +433,7 @@ class StopWorkers(Request[None], frozen=True):
     settled: Count = 0
 
 
-class Holder(Struct, frozen=True, forbid_unknown_fields=True):
+class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
     """The owner of checkpoints: the job master (without a name) or a worker.
 
     An attempt that reads or writes fences all earlier ones. Attempt 0 is read-only and does not fence other attempts.
@@ -454,7 +453,7 @@ _CHECKPOINTS = Right(
 
 class PutCheckpoint(Request[None], frozen=True):
     right = _CHECKPOINTS
-    holder: Holder
+    holder: CheckpointOwner
     key: Text
     value: bytes
 
@@ -462,13 +461,13 @@ class PutCheckpoint(Request[None], frozen=True):
 class GetCheckpoint(Request[Checkpoint | None], frozen=True):
     right = _CHECKPOINTS
     reads = True
-    holder: Holder
+    holder: CheckpointOwner
     key: Text
 
 
 class DeleteCheckpoint(Request[None], frozen=True):
     right = _CHECKPOINTS
-    holder: Holder
+    holder: CheckpointOwner
     key: Text
 
 
@@ -477,7 +476,7 @@ class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
 
     right = _CHECKPOINTS
     reads = True
-    holder: Holder
+    holder: CheckpointOwner
     prefix: Text = ""
     after: Text = ""
     limit: Count = 1_000
@@ -699,13 +698,6 @@ class BackupCluster(Request[bytes], frozen=True):
     as_file: bool = False  #: whether the parts only have to be concatenated; such a stream cannot start over
 
 
-class MoveMetadata(Request[MoveInfo], frozen=True):
-    """Begin to move archived jobs and checkpoints, or return the progress of that. Repeat it until it is done."""
-
-    right = Right(ADMIN)
-    to: Text  #: "masters", or the URL of a database
-
-
 # ---- machines. A process that does not answer has an `error`
 
 
@@ -850,7 +842,7 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
 
     right = Right(also=(EXECUTOR,), uid="holder.uid")
     reads = True
-    holder: Holder
+    holder: CheckpointOwner
     group: Text
     index: Count
 

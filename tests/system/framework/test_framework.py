@@ -120,13 +120,13 @@ def test_counts_are_exact_after_an_outage_of_the_database(new_cluster: NewCluste
         own_server.kill()
         outage_began_s = time.monotonic()
         job.change()
-        eventually(job.counts_are_right, within_s=20)  # only checkpoints wait for the database
+        eventually(job.counts_are_right, within_s=20)
         leader = cluster.wait_leader()
         cluster.kill(leader)
         cluster.wait_leader(other_than=leader)
         host = job.executor_of("worker-0")
         on_host = {name for name, member in job.members().items() if member.executor == host}
-        cluster.kill(host)  # its members cannot continue before their checkpoints can be read
+        cluster.kill(host)
         while time.monotonic() - outage_began_s < OUTAGE_S:
             job.change()
             eventually(lambda: job.counts_are_right(may_lag=on_host), within_s=20)

@@ -157,7 +157,7 @@ def use_pool(ask: Ask) -> None:
 
 def use_long_running_job(ask: Ask) -> None:
     master = replace(NOWHERE, name="master", work=Framework("fake", "", b"\x80"))
-    spec, holder = JobSpec("long", (master,), open=True), api.Holder("long", attempt=1)
+    spec, holder = JobSpec("long", (master,), open=True), api.CheckpointOwner("long", attempt=1)
     ask(api.SubmitJob(spec, *token()))
     ask(api.PutCheckpoint(holder, "key", b"value"))
     for kind in (api.GetCheckpoint, api.ListCheckpoints, api.DeleteCheckpoint):
@@ -198,7 +198,7 @@ def manage(ask: Ask) -> None:
         ask(kind())
     for request in (api.SetProject("p"), api.DeleteProject("p"), api.DrainExecutor("e1"), api.UndrainExecutor("e1")):
         ask(request)
-    for request in (api.HoldCluster(1_000), api.MoveMetadata("masters"), api.BackupCluster(), api.RaftSnapshot()):
+    for request in (api.HoldCluster(1_000), api.BackupCluster(), api.RaftSnapshot()):
         ask(request)
     for request in (api.CreateToken(id := uuid4().hex[:12], bytes(32), "t", "viewer"), api.RevokeToken(id)):
         ask(request)

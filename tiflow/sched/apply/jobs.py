@@ -121,7 +121,7 @@ def add_job(draft: Draft, job: Job, kind: JobEventKind = "submitted") -> None:
     draft.jobs[job.id] = job
     draft.add_event(job.uid, JobEvent(kind, tasks=sum(group.count for group in job.spec.groups)))
     if job.paused:
-        draft.add_event(job.uid, JobEvent("paused"))
+        draft.add_event(job.uid, JobEvent("paused", job.restore_note))
     for group in new_groups(job):
         draft.groups[job.uid, group.name] = group
         if not group.count:
@@ -354,7 +354,7 @@ def _add_canceled_steps(draft: Draft, group: Group, why: str) -> None:
 def _set_paused(draft: Draft, job: Job, reason: str, *, paused: bool) -> None:
     if job.paused is paused:
         return
-    draft.jobs[job.id] = replace(job, paused=paused)
+    draft.jobs[job.id] = replace(job, paused=paused, restore_note="")
     draft.add_event(job.uid, JobEvent("paused" if paused else "resumed", reason))
     for group in draft.state.groups_of(job):
         draft.groups[job.uid, group.name] = group  # `commit` then updates the queues, which depend on `paused`

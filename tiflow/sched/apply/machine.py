@@ -25,8 +25,8 @@ from tiflow.sched.apply.access import (
     revoke_token,
     use_token,
 )
-from tiflow.sched.apply.archive import add_archive_changes, delete_archived, import_jobs, set_storage
-from tiflow.sched.apply.checkpoints import write_checkpoints
+from tiflow.sched.apply.archive import add_archive_changes, delete_archived, expire_archived
+from tiflow.sched.apply.checkpoints import release_files, write_checkpoints
 from tiflow.sched.apply.executors import drain_executor, expire_executor, register_executor, undrain_executor
 from tiflow.sched.apply.hold import set_hold
 from tiflow.sched.apply.job_events import append_events, note_build
@@ -75,10 +75,10 @@ from tiflow.sched.state.commands import (
     DeleteSecret,
     DrainExecutor,
     EndTimers,
+    ExpireArchived,
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
-    ImportJobs,
     MarkState,
     NoteBuild,
     OpenJoining,
@@ -90,6 +90,7 @@ from tiflow.sched.state.commands import (
     PutSecret,
     RecordSteps,
     RegisterExecutor,
+    ReleaseFiles,
     RerunLost,
     RestoreJob,
     ResumeJob,
@@ -102,7 +103,6 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimits,
     SetProject,
-    SetStorage,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -296,9 +296,9 @@ HANDLERS: dict[type, Handler] = {
     CancelTasks: cancel_tasks,
     PruneJobs: prune_jobs,
     RestoreJob: restore_job,
-    SetStorage: set_storage,
+    ReleaseFiles: release_files,
     WriteCheckpoints: write_checkpoints,
-    ImportJobs: import_jobs,
+    ExpireArchived: expire_archived,
     DeleteArchived: delete_archived,
     UnarchiveJob: unarchive_job,
     StartWorkers: start_workers,
