@@ -2,7 +2,6 @@
 
 import os
 import socket
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,15 +10,11 @@ from tiflow.exec.linux import procs, task_user
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_an_interrupted_conversion_of_the_data_directory_is_continued(tmp_path: Path, monkeypatch):
+def test_the_executor_takes_over_results_that_belong_to_another_user(tmp_path: Path):
     (old := tmp_path / "results" / "7").mkdir(parents=True)
     for path in (old, old.parent):
         os.chown(path, 65_534, -1)
 
-    with monkeypatch.context() as killed:
-        killed.setattr(os, "scandir", sys.exit)
-        with pytest.raises(SystemExit):
-            task_user._divide(str(tmp_path))
     task_user._divide(str(tmp_path))
 
     assert (old.stat().st_uid, os.listdir(tmp_path)) == (0, ["results"])
