@@ -11,9 +11,9 @@ from tiflow.sched.apply.jobs import check_deletions
 from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.state.commands import DeleteArchived, ExpireArchived
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange, Draft
 from tiflow.sched.state.model import JobEvents, Saved
+from tiflow.sched.state.tables import Tables
 
 
 def delete_archived(draft: Draft, command: DeleteArchived) -> None:
@@ -36,7 +36,7 @@ def expire_archived(draft: Draft, command: ExpireArchived) -> int:
     return len(draft.expired)
 
 
-def _is_archived(state: State, uid: int) -> bool:
+def _is_archived(state: Tables, uid: int) -> bool:
     """Whether a job that the leader has read from the archive is still there: it was neither unarchived nor deleted
     in the meantime."""
     return uid not in state.job_ids and uid not in state.deleted

@@ -8,7 +8,6 @@ from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import PruneJobs, RestoreJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
     JOB_TERMINAL,
@@ -17,6 +16,7 @@ from tiflow.sched.state.model import (
     Job,
     job_state,
 )
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
@@ -30,7 +30,7 @@ DELETIONS_KEPT = 1_000
 
 
 def prunable(
-    state: State, persisted: int, wall_ms: Millis, retention_ms: Millis, pinned: Collection[int] = ()
+    state: Tables, persisted: int, wall_ms: Millis, retention_ms: Millis, pinned: Collection[int] = ()
 ) -> PruneJobs | None:
     """Return the command that archives the jobs that are due; None: there is nothing to do.
 
@@ -62,7 +62,7 @@ def prunable(
     return None
 
 
-def _droppable_deletions(state: State, persisted: int) -> int:
+def _droppable_deletions(state: Tables, persisted: int) -> int:
     """Return the revision up to which the notes of deletions can be dropped; 0: all notes must stay."""
     kept = min(DELETIONS_KEPT, state.limits.deleted_max // 2)
     if len(state.deleted) <= kept:
@@ -90,7 +90,7 @@ def prune_jobs(draft: Draft, command: PruneJobs) -> int:
     return len(draft.pruned)
 
 
-def has_had_jobs(state: State) -> bool:
+def has_had_jobs(state: Tables) -> bool:
     return bool(state.jobs or state.pruned_total or state.deleted or state.persisted)
 
 
@@ -148,7 +148,7 @@ def group_size(spec: GroupSpec) -> int:
     return size
 
 
-def archive_of(state: State, job: Job) -> State:
+def archive_of(state: Tables, job: Job) -> Tables:
     """Return a state that contains only this job, for the archive. O(groups, chunks and blocks of rows)."""
     archive = state.copy_of(job)
     archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.of(job.uid).fences)))

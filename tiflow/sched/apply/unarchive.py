@@ -14,22 +14,22 @@ from tiflow.sched.apply.jobs import check_room, id_is_taken
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Ended, Saved
 from tiflow.sched.state.result_table import numbered
+from tiflow.sched.state.tables import Tables
 
 PART_BYTES, PART_RECORDS = 512 << 10, 500
 
 
-def unarchive_commands(archive: State, checkpoints: Sequence[Saved]) -> list[UnarchiveJob]:
+def unarchive_commands(archive: Tables, checkpoints: Sequence[Saved]) -> list[UnarchiveJob]:
     """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints."""
     (job,) = archive.jobs.values()
-    last = UnarchiveJob(job.uid, story=archive.stories.get(job.uid), job=job)
+    last = UnarchiveJob(job.uid, attempt_log=archive.attempt_logs.get(job.uid), job=job)
     return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive, checkpoints), last])]
 
 
-def _parts(uid: int, archive: State, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
+def _parts(uid: int, archive: Tables, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
     limits = (lambda record: len(msgpack.encode(record))), PART_BYTES, PART_RECORDS
     ended = (
         (name, chunk, tuple(map(bitsets.to_bytes, astuple(sets)))) for (_, name, chunk), sets in archive.ended.items()
