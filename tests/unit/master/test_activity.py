@@ -3,14 +3,16 @@
 from types import SimpleNamespace
 
 from tiflow.master.monitoring.activity import Activity
-from tiflow.sched.state.draft import Step
+from tiflow.sched.state.draft import AttemptEvent
 
 NOON_MS, MINUTE_MS = 1_800_000_000_000, 60_000
 
 
 def ended(revision: int, at_ms: int, outcome: str, tasks: int) -> SimpleNamespace:
     state = SimpleNamespace(revision=revision, wall_ms=at_ms)
-    return SimpleNamespace(state=state, attempt_events=[Step(1, (outcome, "main", 1, "e1", "", False), 0, tasks)])
+    return SimpleNamespace(
+        state=state, attempt_events=[AttemptEvent(1, (outcome, "main", 1, "e1", "", False), 0, tasks)]
+    )
 
 
 def test_a_repeated_command_counts_once_and_failures_are_kept_for_an_hour():
