@@ -24,7 +24,7 @@ def _quiet():
 
 
 def test_schedules_make_progress_and_violate_no_invariant():
-    counts = sum(map(run, range(8)), Counter())
+    counts = sum(map(run, (*range(7), 49)), Counter())  # in the last schedule, jobs expire with a database
 
     for what in ("small puts", "large puts", "gets", "fenced", "archive changes", "pages fetched", "files fetched"):
         assert counts[what] >= 5, counts
