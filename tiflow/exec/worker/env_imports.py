@@ -50,6 +50,8 @@ def separate(own_path: Sequence[str], keep: Callable[[str], bool] = lambda name:
             del sys.modules[name]
     _private["pickle"] = _own_pickle()
     for name, module in list(sys.modules.items()):
+        if name == __name__:
+            continue  # this loop needs the standard module to recognize it in the remaining modules
         if name.startswith("tiflow.") and vars(module).get("pickle") is pickle:
             vars(module)["pickle"] = _private["pickle"]
     # pickle finds functions by their names, and these are now the job's
