@@ -100,7 +100,7 @@ function* raftTroubles({ trouble, masters }, leader, age) {
 
 function* databaseTroubles({ state, error, archive_error, backup_error }) {
   if (state === "unavailable") {
-    const text = `Work continues, but expired jobs cannot be read, and no more jobs expire. Check the database: ${error}`;
+    const text = `Work continues, but no jobs expire and expired jobs cannot be read. Check the database: ${error}`;
     yield degraded("The database does not answer", text);
   }
   if (archive_error) yield degraded("The archive has an error", archive_error);
