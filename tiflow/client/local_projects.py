@@ -1,7 +1,8 @@
 """Describes the projects on this machine that an environment installs: the job's own, and its path dependencies.
 
-Executors get only the pyproject.toml of each, with `exec.envs.backend` as its build backend. uv resolves them as it
-does here, and installs their metadata. Their code comes with `working_dir`, so an edit needs no new environment.
+Executors get only the pyproject.toml of each, with `exec.prepare.envs.backend` as its build backend. uv resolves them
+as it does here, and installs their metadata. Their code comes with `working_dir`, so an edit needs no new
+environment.
 """
 
 import glob

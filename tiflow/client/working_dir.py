@@ -27,7 +27,7 @@ _NEVER = (".git", "local-key", packs.BYTECODE_DIR)
 _ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
 _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
 _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
-#: the target of a link that stands for a large file in the copy of a task; see `exec.layout`
+#: the target of a link that stands for a large file in the copy of a task; see `exec.data.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 
 

@@ -65,7 +65,7 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs and their checkpoints; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
-    active_results_bytes_max: int = 2 << 30  #: see `master.result_limit`; 0: unlimited
+    active_results_bytes_max: int = 2 << 30  #: see `master.leader.result_limit`; 0: unlimited
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
 

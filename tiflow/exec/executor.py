@@ -33,8 +33,8 @@ from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.server import Server
 from tiflow.exec.net.session import Identity, Session
 from tiflow.exec.reports.journal import Journal
-from tiflow.exec.run.limits import LimitEnforcer
 from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.worker.main import Settings
 from tiflow.framework import types
 from tiflow.framework.port import BODY_BYTES_MAX

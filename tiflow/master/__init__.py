@@ -22,4 +22,7 @@ A submitted job takes this way. `server.grpc_server.ClientServer` receives the r
 command into the log, and `tiflow.sched.apply.machine.Machine` applies the command on every master.
 `leader.placement.Placer` chooses the executors and commits that decision, too. Then `leader.dispatch.Dispatcher`
 sends the tasks over each executor's session. `tiflow.exec` describes the rest of the way.
+
+If no other task is waiting, `Placer.place_new` saves a round of Raft: it plans the first tasks before the job is
+applied, so that the job and its placements share one log entry.
 """

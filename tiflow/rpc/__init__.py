@@ -2,7 +2,7 @@
 
 There are two protocols. Each request that a client can send to a master is a class in `api`, which also names the
 type of the reply and the right that the caller needs. These requests travel as msgpack. The session between an
-executor and the leader, and reads from executors, are protobuf messages from `tiflow.proto`.
+executor and the leader, and reads from executors, are protobuf messages from the file tiflow.proto.
 
 Each kind of caller has its own module:
 

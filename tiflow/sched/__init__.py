@@ -13,7 +13,7 @@ A job passes through them like this:
 1. The leader validates a `SubmitJob` command (`apply.admission`) and appends it to the Raft log.
 2. Every master applies the command (`apply.machine`). The handler writes the job to a draft, which is then committed.
 3. The leader plans (`plan.planner`) and logs a `PlaceTasks` command. Its handler creates placements, and the leader
-   sends them to the executors.
+   sends them to the executors. On an idle cluster, this command shares its log entry with `SubmitJob`.
 4. The reports of the executors are logged as `TaskEvents`. Their handler records results and schedules retries, and
    `apply.settle` ends the job after its last task.
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.views.schedules import FIRES_MAX, MISSED_AFTER_MS, due_fires, next_fire_in_ms, rewind
+from tiflow.master.leader.schedules import FIRES_MAX, MISSED_AFTER_MS, due_fires, next_fire_in_ms, rewind
 from tiflow.sched.state.commands import FORMAT, FireSchedule, PauseSchedule, PutSchedule, SetFormat
 from tiflow.spec.cron import fire_times, next_fire_ms, run_id
 from tiflow.spec.model import Command, GroupSpec, JobSpec

@@ -1,4 +1,4 @@
-"""The executor's data directory. The agent process uses all modules; children of the guardian use those for files.
+"""The executor's data directory. Worker processes use only the modules that write files.
 
 A task can write only to its box. When the task has ended, the agent moves its large result and its output files to
 the directory of its job, where no task can reach them, and only then reports the task. `layout.py` lists all paths.

@@ -1,4 +1,4 @@
-"""Keeps the data of clusters apart, and that of the histories of one cluster (`sched.model.History`).
+"""Keeps the data of clusters apart, and that of the histories of one cluster (`sched.state.model.History`).
 
 Each history numbers its jobs on its own, so one uid can name different jobs. The executor records the histories to
 which its data belongs. If a leader has other ones, the directories of jobs that it cannot know are renamed from

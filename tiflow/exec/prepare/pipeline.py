@@ -19,7 +19,7 @@ from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc import api
 from tiflow.spec.failures import CannotRun, cut
 
-ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.session`
+ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
 NO_LEADER_S = 1.0
 

@@ -4,7 +4,7 @@ Normally the session sends the reports in the agent's outbox, and the leader ack
 committed. The agent process also writes each report to a journal before sending it.
 
 If the agent dies, the guardian kills all tasks and then becomes the reporter process. The reporter sends the
-journal, and the outcomes that the agent had not read yet, and ends the incarnation, so that the leader need not wait
+journal, and the outcomes that the agent had not read yet, and says goodbye, so that the leader need not wait
 for the lease. If that fails, too, the next agent on the same data directory sends the journal before it registers.
 
     journal        the uncommitted reports, on disk

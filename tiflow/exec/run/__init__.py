@@ -3,19 +3,19 @@
 `Runner` performs the actions of the state machine. It gives each batch to the `Driver` for its kind of work, and
 routes the guardian's events to the driver that owns the child. Drivers tell the state machine how tasks have ended.
 
-    runner           performs actions, routes events, and keeps the timer
-    driver           the interface of all kinds of work
-    programs         the base of the two drivers whose tasks are one program each
-    commands         the driver of commands
-    member_driver    the driver of job masters and workers of job types (members)
-    members          serves the calls and messages of members; `liveness` decides when a member is stuck
-    python           the driver of Python tasks
-    worker_pool      forks, reuses and ends worker processes
-    worker_process   the agent's end of one worker process: its socket, shared memory and output
-    step_calls       passes the requests of durable jobs to the leader
-    output_files     collects the output files of tasks whose processes have exited
-    limits           kills attempts that use too many threads or too much disk space
-    job_data         removes what deleted jobs have left
+    runner              performs actions, routes events, and keeps the timer
+    driver              the interface of all kinds of work
+    programs            the base of the two drivers whose tasks are one program each
+    commands            the driver of commands
+    member_driver       the driver of job masters and workers of job types (members)
+    members             serves the calls and messages of members; `liveness` decides when a member is stuck
+    python              the driver of Python tasks
+    worker_pool         forks, reuses and ends worker processes
+    worker_process      the agent's end of one worker process: its socket, shared memory and output
+    step_calls          passes the requests of durable jobs to the leader
+    output_files        collects the output files of tasks whose processes have exited
+    thread_disk_limits  kills attempts that use too many threads or too much disk space
+    job_data            removes what deleted jobs have left
 
 An unexpected exception while serving a member or storing the outputs of a task is logged and fails that task. Any
 other unexpected exception stops the executor, because its state may be inconsistent.

@@ -1,7 +1,7 @@
 """Keeps tasks away from their executor and from each other (docs/sandbox.md).
 
-At its start, the agent process measures what the kernel offers, and `policy.decide` chooses the cheapest means that
-keep the promises of the configured level. The guardian receives the resulting `Policy`. Each child of the guardian
+At its start, the agent process measures what the kernel offers, and `policy.decide` selects the kernel features
+that the configured level needs. The guardian receives the resulting `Policy`. Each child of the guardian
 applies the policy to itself after the fork, before it runs any code of a task. A child cannot undo that.
 
     policy       measures the kernel, and decides which means a level uses

@@ -13,5 +13,5 @@ Handlers follow three rules:
   request, unless the caller has asked for a stale answer.
 - A handler that writes proposes a command, and returns when the command has been applied. It never changes the state
   itself. Commands carry tokens or uids, so a client can repeat a request whose outcome is unknown.
-- A handler does not forward. On a follower, `Context.leader` raises `NotLeader`, and the router does the rest.
+- If this master has lost the leadership, `Context.leader` raises `NotLeader`, and the router forwards the request.
 """

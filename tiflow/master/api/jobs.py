@@ -21,7 +21,7 @@ from tiflow.master.auth.redaction import shown_spec, shown_steps
 from tiflow.master.context import Context, job_not_found
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.steps import step_page
-from tiflow.master.replica.retry_policy import with_retry_policy
+from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure, open_steps
 from tiflow.master.views.schedules import find_schedule

@@ -14,7 +14,7 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.master.context import Context
-from tiflow.master.replica.retry_policy import with_retry_policy
+from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.jobs import id_is_taken

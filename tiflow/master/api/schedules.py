@@ -11,7 +11,7 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.api.authorization import check_new
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
-from tiflow.master.replica.retry_policy import with_retry_policy
+from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.views.schedules import find_schedule, orphaned_runs, schedule_info, updated
 from tiflow.rpc import api
 from tiflow.sched.apply.schedules import put_schedule

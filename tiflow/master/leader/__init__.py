@@ -14,7 +14,7 @@ From the state to the executors:
 From the executors to the state:
 
     registration.py      admits an executor and opens its session
-    session_reader.py    reads the session, and passes each message to one of the next four modules
+    session_reader.py    reads the session, and passes most messages to the next four modules
     executor_leases.py   renews a lease for each heartbeat, and declares an executor lost when its lease expires
     task_reports.py      commits the starts and ends of tasks, and acknowledges them
     steps.py             answers the processes of durable jobs

@@ -167,6 +167,7 @@ class Placer:
             return False
         size, any_placed = PLACES_PER_ENTRY_MAX if self._is_large else len(command.places), False
         for at in range(0, len(command.places), size):
+            # proposes the command; if a job makes `apply` fail, it fails only that job
             replies = await self._faults.propose(
                 command.places[at : at + size],
                 lambda places: replace(command, places=places),

@@ -1,4 +1,4 @@
-"""Moves workers to executors that have joined or were undrained, one at a time. See `sched.rebalance`."""
+"""Moves workers to executors that have joined or were undrained, one at a time. See `sched.plan.rebalance`."""
 
 import asyncio
 

@@ -1,18 +1,22 @@
-"""Fires the schedules that are due. `schedules` decides which these are."""
+"""Decides which schedules are due, and starts their runs."""
 
 import asyncio
+from collections.abc import Collection
 from contextlib import AsyncExitStack
 
 import structlog
 from msgspec.structs import replace
 
-from tiflow.errors import Rejected, TiflowError, Unavailable
+from tiflow.errors import InvalidArgument, Rejected, TiflowError, Unavailable
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.term import Term
 from tiflow.master.replica.proposer import is_expensive
-from tiflow.master.views.schedules import due_fires, next_fire_in_ms, rewind
+from tiflow.sched.apply.schedules import first_unhandled
 from tiflow.sched.query.project_share import check_share_without_caller
-from tiflow.sched.state.commands import FireSchedule
+from tiflow.sched.state.commands import FireSchedule, RewindSchedule
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Schedule
+from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ERROR_CHARS_MAX, JobSpec, Millis
 
@@ -20,6 +24,8 @@ STEP_MS = 1_000  #: a wall clock that loses more than this against log time was 
 UNTRUSTED_WAIT_MS = 100
 READ_ITEMS_TIMEOUT_S = 30.0  #: time after which reading the items of a scheduled run fails, in seconds
 READ_ITEMS_PAUSE_S = 1.0
+MISSED_AFTER_MS = 60_000  #: a run that is late by more than this was missed; an election takes less time
+FIRES_MAX = 100  #: maximum number of schedules that fire in one log entry
 
 log = structlog.get_logger()
 
@@ -109,3 +115,46 @@ class ScheduleRunner:
                 await asyncio.sleep(0)
         except TiflowError:
             self._lead_ms = float("inf")  # try again
+
+
+def due_fires(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> list[FireSchedule]:
+    """Return the commands for schedules that are due by the leader's wall clock, except those in `exclude`. This
+    function is pure."""
+    due: list[FireSchedule] = []
+    for at_ms, name in state.fires:
+        if at_ms > wall_ms or len(due) == FIRES_MAX:
+            break
+        if name not in exclude:
+            due.append(_fire_command(state.schedules[name], wall_ms))
+    return due
+
+
+def rewind(schedule: Schedule, wall_ms: Millis) -> RewindSchedule | None:
+    """Return the command for a schedule that has skipped times which are still to come; None: it has not."""
+    if schedule.paused or schedule.next_at_ms <= wall_ms or not schedule.handled_ms:
+        return None
+    try:
+        next_ms = first_unhandled(schedule, next_fire_ms(schedule.cron, schedule.timezone, wall_ms))
+    except InvalidArgument:  # see `_fire_command`
+        return None
+    return RewindSchedule(schedule.name, schedule.next_at_ms, next_ms) if next_ms < schedule.next_at_ms else None
+
+
+def next_fire_in_ms(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> Millis | None:
+    """Return the time until the next schedule fires; None if there is none. See `due_fires` for `exclude`."""
+    return next((max(0, at_ms - wall_ms) for at_ms, name in state.fires if name not in exclude), None)
+
+
+def _fire_command(schedule: Schedule, wall_ms: Millis) -> FireSchedule:
+    due_ms = at_ms = schedule.next_at_ms
+    from_ms, job_id = at_ms, run_id(schedule.name, at_ms)
+    try:
+        if wall_ms - due_ms > MISSED_AFTER_MS and schedule.missed == "run-once":
+            from_ms = at_ms = max(due_ms, last_fire_ms(schedule.cron, schedule.timezone, wall_ms) or 0)
+            job_id = run_id(schedule.name, at_ms)
+        elif wall_ms - due_ms > MISSED_AFTER_MS:
+            from_ms, job_id = wall_ms - MISSED_AFTER_MS, ""
+        next_ms = next_fire_ms(schedule.cron, schedule.timezone, from_ms)
+    except InvalidArgument:  # there are no more run times, or this master does not know the time zone
+        next_ms = 0
+    return FireSchedule(schedule.name, schedule.uid, due_ms, at_ms, job_id, next_ms)

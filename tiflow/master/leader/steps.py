@@ -12,7 +12,7 @@ from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
-from tiflow.master.replica.retry_policy import with_retry_policy
+from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.steps import has_ended

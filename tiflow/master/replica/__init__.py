@@ -4,8 +4,8 @@
 argument.
 
 `proposer.Proposer` is the only way into the log. It validates commands, gathers those that arrive together into one
-Raft entry (group commit), and returns to each caller its own reply. `retry_policy.py` completes a job before it is
-proposed.
+Raft entry (group commit), and returns to each caller its own reply. `retry_defaults.py` fills in the default retry
+policy before a job is proposed.
 
 The other modules guard against masters that disagree:
 

@@ -5,8 +5,8 @@ between the masters, the sessions of executors, and the requests of clients. `gr
 `tiflow.web` turns HTTP calls into the same requests.
 
 `requests.RequestRouter` is the only way to a handler. It checks the caller's rights and rate limits, decodes the
-request, calls the handler in `tiflow.master.api`, and writes the audit log. If the handler raises `NotLeader`, the
-router forwards the request to the leader, once. An unexpected exception fails only that request.
+request, calls the handler in `tiflow.master.api`, and writes the audit log. A follower forwards the request to the
+leader instead, once, unless every master can answer it. An unexpected exception fails only that request.
 
 A follower sends an executor to the leader. If the executor cannot reach the leader, the follower passes its messages
 on instead (`session_relay.py`).

@@ -10,7 +10,7 @@ same way for an archived job, which is loaded as a small state of its own.
     error_groups.py   groups the failures of a job that have similar messages
     failed_jobs.py    remembers the newest failed jobs, for the overview
     wait_reasons.py   picks the main reason why a job waits
-    schedules.py      schedules and their next runs
+    schedules.py      schedules and their runs
 
 A list may be long, so the conversions that walk over many records yield to the event loop (`tiflow.daemon.pacing`).
 """

@@ -4,7 +4,8 @@ Start at `machine.HANDLERS`, which maps each command to its handler. `machine.Ma
 
 1. The handler reads the state and writes its changes to a draft, or raises an error that becomes the reply.
 2. `settle` adds the consequences: it releases groups (`dependencies`), ends jobs, and starts their `follow_ups`.
-3. `job_events` appends the reported events to the histories of the jobs, and `archive` adds changes to the archive.
+3. `job_events` appends the reported events to the histories of the jobs, and `archive` lists what must be
+   written to the archive on disk.
 4. The draft is committed as a whole.
 
 A handler must give the same result on every master, so it depends only on the state and the command. Each command
@@ -13,8 +14,9 @@ in this package: it validates commands on the leader before they are logged, and
 
 The handlers, by subject:
 
-- Jobs: `jobs`, `submissions`, `retry`, and `tasks` for the placement and the end of tasks.
+- Jobs: `jobs` and `submissions`, and `rerun_job` for a job that has ended.
+- Tasks: `tasks` records placements and ends, and gives a failed task its back-off and its next attempt.
 - Kinds of jobs: `pools`, `members` for long-running jobs, and `steps` and `step_retry` for durable jobs.
-- The cluster: `executors`, `failures`, `projects`, `schedules` and `access`.
+- The cluster: `executors`, `executor_exclusion`, `projects`, `schedules` and `access`.
 - Storage: `checkpoints`, `prune`, `archive` and `unarchive`.
 """

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, ResourceExhausted
-from tiflow.sched.apply.failures import record_crash
+from tiflow.sched.apply.executor_exclusion import record_crash
 from tiflow.sched.apply.tasks import lose_placement
 from tiflow.sched.state.commands import DrainExecutor, ExpireExecutor, RegisterExecutor, SetHold, UndrainExecutor
 from tiflow.sched.state.draft import Draft

@@ -48,7 +48,7 @@ from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, up
 from tiflow.sched.apply.pools import add_group, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
 from tiflow.sched.apply.prune import prune_jobs, restore_job
-from tiflow.sched.apply.retry import retry_tasks
+from tiflow.sched.apply.rerun_job import retry_tasks
 from tiflow.sched.apply.schedules import (
     delete_schedule,
     fire_schedule,

@@ -9,7 +9,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from tiflow.errors import ResourceExhausted
-from tiflow.sched.apply.failures import record_failed_start, record_success
+from tiflow.sched.apply.executor_exclusion import record_failed_start, record_success
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import lowest, runs
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents

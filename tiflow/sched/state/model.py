@@ -641,7 +641,7 @@ class History(Record, frozen=True):
     """A period of a cluster, from its creation or from a restore until the next restore.
 
     A restored cluster assigns uids that the original may have assigned, too. So a job is identified by its uid and
-    the history in which it was submitted. Executors keep their data apart by it (`exec.histories`)."""
+    the history in which it was submitted. Executors keep their data apart by it (`exec.data.lineage`)."""
 
     id: str  #: "" until the next `MarkState`: two restores of one backup must differ, but not their masters
     after: int = 0  #: its jobs have greater uids than this
