@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -277,4 +277,31 @@ async def test_the_leader_holds_one_list_of_kept_jobs_per_executor():
     await send(4)
 
     assert asked == [1, 4]
+    await stage.end()
+
+
+async def test_a_bug_in_rebalancing_does_not_end_the_term(monkeypatch: pytest.MonkeyPatch):
+    """A new term renews all leases, so a leader that began one in each round would never expire an executor."""
+    find = AsyncMock(side_effect=KeyError("a bug"))
+    monkeypatch.setattr("tiflow.master.leader.rebalancing.ROUND_S", 0.001)
+    monkeypatch.setattr("tiflow.master.leader.rebalancing.Rebalancing._find", find)
+    stage = await Stage().begin(1)
+
+    await stage.until(lambda: find.await_count > 2 or stage.session.closed)
+
+    assert not stage.session.closed
+    await stage.end()
+
+
+async def test_a_bug_in_the_handling_of_a_report_closes_only_that_session(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.master.leader.task_reports.task_event", Mock(side_effect=KeyError("a bug")))
+    stage = await Stage().begin(1)
+    leading = stage.tasks[0]
+
+    stage.ended(1, 0)
+    await stage.until(lambda: stage.session.closed)
+
+    assert stage.acks() == [], "the executor must send the report again"
+    assert not leading.done()
+    assert not leading.cancelling()
     await stage.end()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from time import monotonic
+from typing import NoReturn
 
 import structlog
 
@@ -67,7 +68,7 @@ class BlobReplicator:
         self._changed = asyncio.Event()
         self._sweeping = asyncio.Lock()
 
-    async def run(self) -> None:
+    async def run(self) -> NoReturn:
         """Runs until it is canceled."""
         async with self._calls:
             while True:

@@ -1,6 +1,7 @@
 """Renews the leases of executors when their heartbeats arrive, and ends the executors whose leases have expired."""
 
 import asyncio
+from typing import NoReturn
 
 import structlog
 
@@ -63,7 +64,7 @@ class ExecutorLeases:
         self._grants.append((session, grant))
         self._has_grants.set()
 
-    async def grant(self) -> None:
+    async def grant(self) -> NoReturn:
         """Acknowledge heartbeats, each after a majority round that began after its receipt: a leader that was paused
         and replaced must not renew a lease that its successor lets expire."""
         while True:

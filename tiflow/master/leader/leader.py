@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 import structlog
 
@@ -109,8 +109,8 @@ class Leader:
                     session.close(redirect)
                 self.sessions.clear()
 
-    def _loops(self) -> Iterator[Coroutine[Any, Any, None]]:
-        """Yield the loops of a term. None of them returns."""
+    def _loops(self) -> Iterator[Coroutine[Any, Any, NoReturn]]:
+        """Yield the loops of a term. A loop that returned would end the term, so their type forbids it."""
         yield self._loop.run()
         yield self.leases.grant()
         yield self._block_tasks()
@@ -140,7 +140,7 @@ class Leader:
         self._tasks_wait.set()
         self.waits.record_wait(self._machine.state, task, job_uid)
 
-    async def _block_tasks(self) -> None:
+    async def _block_tasks(self) -> NoReturn:
         """Block tasks while they wait, so that they hold no slot."""
         while True:
             if not (self.waits or self._machine.state.tasks_blocked):

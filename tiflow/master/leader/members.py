@@ -8,6 +8,7 @@ opens, and after that only changes.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import NoReturn
 
 from msgspec import Struct
 
@@ -88,7 +89,7 @@ class MemberTracker:
         if self._machine.state.framework:
             self._changed.set()
 
-    async def run(self) -> None:
+    async def run(self) -> NoReturn:
         """Send updates to job masters until canceled."""
         while True:
             await self._changed.wait()

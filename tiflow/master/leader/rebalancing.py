@@ -1,6 +1,7 @@
 """Moves workers to executors that have joined or were undrained, one at a time. See `sched.plan.rebalance`."""
 
 import asyncio
+from typing import NoReturn
 
 import structlog
 
@@ -35,15 +36,15 @@ class Rebalancing:
         """The last round may have been before the workers were placed elsewhere, or before the drain."""
         self._drained_at_ms[name] = self._proposer.wall_ms()
 
-    async def run(self) -> None:
+    async def run(self) -> NoReturn:
         """Move workers until canceled."""
         while True:
             await asyncio.sleep(ROUND_S)
             try:
                 placement = await self._find()
             except Exception:  # an uneven distribution must not end the term
-                log.exception("rebalancing_failed")
-                return
+                log.exception("rebalancing_failed", throttle="rebalancing")
+                continue
             if placement is not None:
                 await self._move(placement)
 

@@ -7,6 +7,7 @@ jobs before the masters run out of memory.
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from typing import NoReturn
 
 import structlog
 
@@ -22,7 +23,7 @@ INTERVAL_S = 5.0
 log = structlog.get_logger()
 
 
-async def limit_results(machine: Machine, proposer: Proposer, bytes_max: int, wake: Callable[[], None]) -> None:
+async def limit_results(machine: Machine, proposer: Proposer, bytes_max: int, wake: Callable[[], None]) -> NoReturn:
     """Fail jobs whenever the limit is exceeded, until canceled."""
     while True:
         await asyncio.sleep(INTERVAL_S)

@@ -5,6 +5,7 @@ placement was committed. A lost wake-up only causes a delay.
 """
 
 import asyncio
+from typing import NoReturn
 
 import structlog
 
@@ -58,7 +59,7 @@ class SchedulingLoop:
         self._dispatcher = dispatcher
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
 
-    async def run(self) -> None:
+    async def run(self) -> NoReturn:
         """Run the loop, and retry if the disk is full. Leases are still renewed in the meantime."""
         while True:
             try:
@@ -70,7 +71,7 @@ class SchedulingLoop:
                 self._dispatcher.send_access()
                 await asyncio.sleep(NO_SPACE_PAUSE_S)
 
-    async def _schedule(self) -> None:
+    async def _schedule(self) -> NoReturn:
         loop = asyncio.get_running_loop()
         while True:
             if progress := self._leases.hold.progress(self._machine.state, loop.time()):

@@ -7,6 +7,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import NoReturn
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.rpc import tiflow_pb2 as pb
@@ -106,7 +107,7 @@ class Traces:
             trace.ended_at_ms = self._wall_ms()
             self._export(trace)
 
-    async def run(self) -> None:
+    async def run(self) -> NoReturn:
         """End the traces of lost attempts, and all others when this is canceled."""
         try:
             while True:

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 import structlog
@@ -114,7 +115,7 @@ class Upgrade:
             await self._set_format(upgrade.format, by)
         return self._machine.state.format
 
-    async def run(self) -> None:
+    async def run(self) -> NoReturn:
         """Finalize an upgrade when `finalize-after` has passed on all masters. Runs until it is canceled."""
         while (format := self._machine.state.format) < FORMAT:
             upgrade = pending_upgrade(format, await self._ask_masters()) if self.timer.left_ms() == 0 else None
@@ -124,7 +125,8 @@ class Upgrade:
                 except TiflowError as error:
                     log.warning("finalization_delayed", throttle="format", reason=str(error))
             await asyncio.sleep(CHECK_S)
-        await asyncio.Event().wait()
+        while True:
+            await asyncio.Event().wait()
 
     async def _set_format(self, format: int, by: str) -> None:
         await self._proposer.propose_internal(SetFormat(format))

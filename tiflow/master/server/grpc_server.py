@@ -149,7 +149,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         if not (session.closed or session.final_report):
             self._counts.sessions += 1
         async with Scope("session") as tasks:
-            reading = tasks.spawn(
+            reading = tasks.spawn_contained(
                 leader.session_reader.read(session, messages), expected=(TiflowError, *STREAM_ERRORS)
             )
             reading.add_done_callback(lambda _: session.close())

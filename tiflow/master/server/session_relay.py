@@ -51,7 +51,7 @@ class Relay:
 
         call = self._channels.session(leader, upward(), on_behalf(self._name, caller))
         async with Scope("relayed session") as tasks:
-            passing = tasks.spawn(downward(), expected=STREAM_ERRORS)
+            passing = tasks.spawn_contained(downward(), expected=STREAM_ERRORS)
             try:
                 while not passing.done() and self._is_leader(leader):
                     await asyncio.wait([passing], timeout=WATCH_S)

@@ -40,8 +40,8 @@ class GrpcStream:
 
     async def run(self, on_batch: Callable[[pb.Batch], None]) -> None:
         async with Scope("Raft stream") as tasks:
-            reading = tasks.spawn(self._read(on_batch), expected=STREAM_ERRORS)
-            writing = tasks.spawn(self._write(), expected=STREAM_ERRORS)
+            reading = tasks.spawn_contained(self._read(on_batch), expected=STREAM_ERRORS)
+            writing = tasks.spawn_contained(self._write(), expected=STREAM_ERRORS)
             await asyncio.wait([reading, writing], return_when=asyncio.FIRST_COMPLETED)
 
     def send(self, batch: pb.Batch) -> None:
