@@ -105,7 +105,7 @@ class JobHandle:
 
     def delete(self) -> None:
         """Delete the ended job. See `Client.delete`."""
-        self.client.delete(self.id)
+        self.client.delete(self.id, uid=self.uid)
 
     def tasks(self, *, group: str = "", state: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
         """List the tasks of the job with their states. See `Client.tasks`."""

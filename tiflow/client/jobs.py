@@ -278,6 +278,8 @@ class JobMethods(ClusterMethods):
             id: The job id.
             uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: the newest job with this id.
         """
+        # without the uid, a request that is repeated after a lost reply would delete an older job with the same id
+        uid = uid or self.get(id).uid
         self._masters.call(api.DeleteJob(id, uid), done_if=NotFound)
 
     def watch(self, id: str) -> Iterator[JobInfo]:

@@ -376,7 +376,7 @@ class PoolJob:
             while not self._over:
                 self._send_next()
             if self._delete_job:
-                self._masters.call(api.DeleteJob(id=self.id), done_if=NotFound)
+                self._masters.call(api.DeleteJob(self.id, self._uid), done_if=NotFound)
         except TiflowError as error:
             self._mark_broken(str(error))
         except Exception as error:  # noqa: BLE001  otherwise the thread would end silently

@@ -8,7 +8,7 @@ there.
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final, Protocol
 
 import sqlalchemy as sa
@@ -21,6 +21,7 @@ from tiflow.meta.records import Batch, JobVersion, Position
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import is_outage, reason, shown
 from tiflow.meta.writer import ForeignWriter, Store
+from tiflow.sched.state.model import History
 
 PAUSE_S: Final = 0.2  #: pause between two transactions, so that changes share a transaction
 CHECK_INTERVAL_S: Final = 3.0  #: interval at which the position is read, so that an idle leader notices a revert
@@ -37,6 +38,9 @@ class Source(Protocol):
 
     def position(self) -> Position:
         """Return the position of a database that has everything."""
+
+    def histories(self) -> Sequence[History]:
+        """Return `State.histories`."""
 
     def restart(self) -> None:
         """Note that the database may lack the checkpoints of earlier batches."""
@@ -94,6 +98,8 @@ class Projector:
     async def run(self) -> None:
         """Update the database until canceled."""
         backoff_s = BACKOFF_S_MIN
+        while not all(history.id for history in self._source.histories()):  # after a restore, until its first command
+            await self._wakeup.wait(PAUSE_S)
         self._source.restart()
         while True:
             try:
@@ -113,7 +119,7 @@ class Projector:
         """Write the next batch, and return it."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._check_at_s:
-            self._set_position(await asyncio.to_thread(self._store.claim))
+            self._set_position(await asyncio.to_thread(self._store.claim, self._source.histories()))
             self._check_at_s = now_s + CHECK_INTERVAL_S
         batch = await self._source.batch(self.position, self.refused.keys())
         if batch != Batch(self.position):

@@ -108,6 +108,12 @@ class History:
         rows = self._read(lambda connection: connection.execute(query).all())
         return {ArchivedJob(id, row.uid, row.state): row.token for row in rows}
 
+    def submissions(self, limit: int) -> list[tuple[str, str, int]]:
+        """Return token, id and uid of the newest jobs that have ended, the oldest first."""
+        query = sa.select(JOBS.c.token, JOBS.c.id, JOBS.c.uid).where(HAS_ENDED).order_by(JOBS.c.uid.desc())
+        rows = self._read(lambda connection: connection.execute(query.limit(limit)).all())
+        return [(row.token, row.id, row.uid) for row in reversed(rows)]
+
     def events(self, uid: int, *, after: tuple[int, int] = (0, 0), limit: int = LIMIT_MAX) -> list[EventRow]:
         """Return events in order. `after` is (revision, seq) of the last event on the previous page."""
         columns = [JOB_EVENTS.c[name] for name in EventRow.__struct_fields__]

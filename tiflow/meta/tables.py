@@ -47,6 +47,7 @@ PROJECTION = sa.Table(
     METADATA,
     sa.Column("id", sa.SmallInteger, primary_key=True, autoincrement=False),  # always 1
     sa.Column("cluster_id", _name(128), nullable=False),
+    sa.Column("history", _name(128), nullable=False),  # see `History`; "": the next writer sets it
     sa.Column("term", sa.BigInteger, nullable=False),  # of the only leader that may write
     sa.Column("revision", sa.BigInteger, nullable=False),
     sa.Column("archived", sa.BigInteger, nullable=False),

@@ -76,7 +76,7 @@ def adopt(engine: sa.Engine, lost: LostCluster, own_id: str, uids: Mapping[int, 
         swapped = connection.execute(
             PROJECTION.update()
             .where(PROJECTION.c.cluster_id == lost.cluster_id, PROJECTION.c.revision == lost.revision)
-            .values(cluster_id=own_id, term=0, revision=lost.floor, archived=0)
+            .values(cluster_id=own_id, history="", term=0, revision=lost.floor, archived=0)
         )
         if swapped.rowcount != 1:
             return False

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache
+from itertools import pairwise
 from typing import Any
 
 import sqlalchemy as sa
@@ -20,7 +21,7 @@ from tiflow.meta.tables import (
     TABLES_OF_A_JOB,
     UNFINISHED,
 )
-from tiflow.sched.state.model import Saved
+from tiflow.sched.state.model import History, Saved
 
 #: maximum number of uids in one statement: SQLite accepts 32,766 variables, and MySQL limits packets
 CHUNK_ROWS = 500
@@ -47,14 +48,19 @@ class Store:
         self._read_value = read_value
         self._migrated = False
 
-    def claim(self) -> Position:
+    def claim(self, histories: Sequence[History] = ()) -> Position:
         """Lock out the leaders of earlier terms, and return the position of the database. The first call creates
-        missing tables. Raises ForeignWriter, schema.UnknownSchema, SQLAlchemyError."""
+        missing tables. Raises ForeignWriter, schema.UnknownSchema, SQLAlchemyError.
+
+        Args:
+            histories: `State.histories`, of which the last one has its id.
+        """
+        histories = histories or (History(self._cluster_id),)
         if not self._migrated:
             schema.ensure(self._engine)
             self._migrated = True
         try:
-            row = self._claimed_row()
+            row = self._claimed_row(histories)
         except sa.exc.SQLAlchemyError:
             self._migrated = False  # the tables may be gone
             raise
@@ -64,6 +70,12 @@ class Store:
                 "cluster its own database ([metadata] url); or, if the other cluster is lost, start all masters "
                 "with empty data directories and --restore-from-metadata"
             )
+        if not _is_in_past(row, histories):
+            raise ForeignWriter(
+                f"the database has changes up to revision {row.revision}, but the masters lack some of them: they "
+                "were restored from an older state; give them a new database, or restore them from this one "
+                "(--restore-from-metadata)"
+            )
         if row.term != self._term:
             raise ForeignWriter(
                 f"the leader of term {row.term} has written to the database, but this is term {self._term}; if the "
@@ -71,15 +83,19 @@ class Store:
             )
         return Position(row.revision, row.archived)
 
-    def _claimed_row(self) -> Any:
+    def _claimed_row(self, histories: Sequence[History]) -> Any:
+        own = {"history": histories[-1].id, "term": self._term}
         with self._engine.begin() as connection:
             row = connection.execute(sa.select(PROJECTION)).one_or_none()
             if row is None:
-                first = {"id": 1, "cluster_id": self._cluster_id, "term": self._term, "revision": 0, "archived": 0}
-                connection.execute(PROJECTION.insert().values(first))
-            elif row.term < self._term:
-                older = PROJECTION.c.cluster_id == self._cluster_id, PROJECTION.c.term < self._term
-                connection.execute(PROJECTION.update().where(*older).values(term=self._term))
+                first = {"id": 1, "cluster_id": self._cluster_id, "revision": 0, "archived": 0}
+                connection.execute(PROJECTION.insert().values(first | own))
+            elif _is_in_past(row, histories) and (row.term < self._term or row.history != own["history"]):
+                unchanged = [PROJECTION.c.history == row.history]
+                if row.history != own["history"]:  # the cluster that was backed up may still write
+                    unchanged.append(PROJECTION.c.revision == row.revision)
+                older = PROJECTION.c.cluster_id == self._cluster_id, PROJECTION.c.term <= self._term
+                connection.execute(PROJECTION.update().where(*unchanged, *older).values(own))
             else:
                 return row
         with self._engine.connect() as connection:
@@ -141,6 +157,14 @@ class Store:
                 if row["file"]:
                     row["value"] = self._read_value(row["file"])
             write_rows(connection, JOB_CHECKPOINTS, rows)
+
+
+def _is_in_past(row: Any, histories: Sequence[History]) -> bool:
+    """Whether the masters have seen everything that the database has. A restored cluster keeps the original's id,
+    and reuses its revisions and uids, so only the history in the row tells the two apart."""
+    if row.history in ("", histories[-1].id):
+        return True
+    return any(row.history == old.id and row.revision <= new.after for old, new in pairwise(histories))
 
 
 def _write_jobs(connection: sa.Connection, versions: Sequence[JobVersion]) -> None:

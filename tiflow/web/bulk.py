@@ -44,42 +44,52 @@ async def change_jobs(call: Call) -> BulkResult:
         raise InvalidArgument("filter: is empty, and would match all jobs; name their states if you mean that")
     if bulk.filter is not None and bulk.expect is None and not call.query.dry_run:
         raise InvalidArgument("expect: is missing; count the jobs with ?dry_run=true, and pass their number")
-    result = BulkResult(list(dict.fromkeys(bulk.ids)) if bulk.filter is None else await _ids(call, bulk.filter), {})
+    if bulk.filter is None:
+        jobs = [(id, 0) for id in dict.fromkeys(bulk.ids)]
+    else:
+        jobs = await _matching_jobs(call, bulk.filter)
+    result = BulkResult([id for id, _ in jobs], {})
     if bulk.expect not in (None, len(result.ids)):
         raise FailedPrecondition(
             f"expect = {bulk.expect}: there are {len(result.ids)} such jobs; nothing has changed"
         )
-    left = iter(result.ids)
+    left = iter(jobs)
+    errors: dict[tuple[str, int], JobError] = {}
 
     async def change() -> None:
-        for id in left:
-            request = api.DeleteJob(id) if bulk.action == "delete" else _ORDERS[bulk.action](id, bulk.reason)
-            result.errors[id] = JobError(OutcomeUnknown.code, "no answer in time; repeat the action for this job")
+        for id, uid in left:
+            if bulk.action == "delete":
+                request = api.DeleteJob(id, uid)
+            else:
+                request = _ORDERS[bulk.action](id, bulk.reason, uid)
+            errors[id, uid] = JobError(OutcomeUnknown.code, "no answer in time; repeat the action for this job")
             try:
                 await call.ask(request)
-                del result.errors[id]
+                del errors[id, uid]
             except TiflowError as error:
-                result.errors[id] = JobError(error.code, str(error))
+                errors[id, uid] = JobError(error.code, str(error))
 
     if not call.query.dry_run:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
                 await asyncio.gather(*(change() for _ in range(AT_ONCE)))
         untouched = JobError(Unavailable.code, "not started in time; repeat the action for this job")
-        result.errors.update(dict.fromkeys(left, untouched))
+        errors.update(dict.fromkeys(left, untouched))
+    result.errors.update({id: error for (id, _), error in errors.items()})
     return result
 
 
-async def _ids(call: Call, wanted: JobFilter) -> list[str]:
-    ids: list[str] = []
+async def _matching_jobs(call: Call, wanted: JobFilter) -> list[tuple[str, int]]:
+    """Return ids with uids, because a job that has expired may share its id with a newer job that does not match."""
+    jobs: list[tuple[str, int]] = []
     before_uid = 0
     for _ in range(PAGES_MAX):
         page = await find_jobs(call, wanted, before_uid, PAGE_SIZE_MAX)
         if page.warning:
             raise Unavailable(page.warning)
-        ids += [job.id for job in page.jobs]
-        if len(ids) > JOBS_MAX:
+        jobs += [(job.id, job.uid) for job in page.jobs]
+        if len(jobs) > JOBS_MAX:
             raise InvalidArgument(f"filter: matches more than {JOBS_MAX} jobs; narrow it, for example by time")
         if not (before_uid := page.next):
-            return ids
+            return jobs
     raise InvalidArgument(f"filter: would search more than {PAGES_MAX * PAGE_SIZE_MAX} jobs; add a state, or use ids")

@@ -20,7 +20,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
-from tiflow.web.route import PAGE_SIZE_MAX, Call, Paging, Parameters, convert
+from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
 WAIT_MS_MAX = 30_000
 PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
@@ -131,6 +131,17 @@ async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) 
     """Return up to `limit` jobs that match. A page that is not the last one may be short."""
     wanted = replace(wanted, type=tuple(OUR_TYPES.get(name, name) for name in wanted.type))
     return await call.ask(api.ListJobs(limit, before_uid, wanted))
+
+
+class DeleteQuery(Parameters, frozen=True):
+    """With `uid`, only that job is deleted. Then a repeated request cannot delete an older job with the same id."""
+
+    uid: api.Count = 0
+
+
+async def delete_job(call: Call) -> Empty:
+    await call.ask(api.DeleteJob(call.path["id"], call.query.uid))
+    return Empty()
 
 
 async def submit_job(call: Call) -> Job:

@@ -80,8 +80,8 @@ ROUTES = (
               bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
     RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery,
               ignored=engine.TENANT_FIELDS),
-    direct("DELETE", "jobs/{id}", "Delete a job that has ended", api.DeleteJob, (409, 429),
-           ignored=engine.TENANT_FIELDS),
+    RestRoute("DELETE", "jobs/{id}", "Delete a job that has ended", jobs.delete_job, Empty, jobs.DeleteQuery,
+              errors=(409, 429), ignored=engine.TENANT_FIELDS),
     direct("POST", "jobs/{id}/cancel", "Cancel a job", api.CancelJob,
            ignored=("id", *engine.TENANT_FIELDS)),  # the engine's clients repeat the id in the body
     direct("POST", "jobs/{id}/pause", "Stop placing the tasks of a job", api.PauseJob),

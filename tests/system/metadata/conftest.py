@@ -13,6 +13,7 @@ from tiflow.meta import projector
 from tiflow.meta.queries import History
 from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion, Position
 from tiflow.meta.tables import METADATA, TERMINAL, open_engine
+from tiflow.sched.state import model
 
 CLUSTER = "c0ffee"
 
@@ -112,6 +113,7 @@ class State:
         self.revision = 0
         self.jobs: dict[int, JobRow] = {}
         self.deleted: dict[int, int] = {}  #: uid -> revision
+        self.restores: tuple[model.History, ...] = ()
         self.asked: list[int] = []
 
     def put(self, id: str, uid: int = 0, **fields: object) -> int:
@@ -143,6 +145,9 @@ class State:
 
     def position(self) -> Position:
         return Position(self.revision)
+
+    def histories(self) -> tuple[model.History, ...]:
+        return self.restores
 
     def restart(self) -> None:
         pass

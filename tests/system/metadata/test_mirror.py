@@ -171,9 +171,10 @@ async def test_deletions_during_an_outage_reach_the_database_later(master: Maste
         master.cluster.apply(DeleteJob("in-state"))
         assert await archive.delete("archived")
         await archive.prune_once()
-        for needs_database in (archive.expire_once(), archive.job("expired"), archive.deleted([expired.uid])):
+        for needs_database in (archive.expire_once(), archive.job("expired")):
             with pytest.raises(Unavailable):
                 await needs_database
+        assert await archive.deleted([expired.uid]) == [expired.uid], "executors still free their disks"
         page = await list_jobs(master.state, archive, api.ListJobs())
         assert [job.id for job in page.jobs] == ["kept"]
         assert page.warning.startswith("expired jobs are missing")
@@ -213,7 +214,7 @@ async def test_a_rejected_job_stays_on_the_masters(master: Master, url: str, req
         await expire_all(archive)
 
 
-async def test_executors_keep_the_data_of_all_jobs_that_can_still_be_read(master: Master, url: str):
+async def test_executors_keep_the_data_of_the_jobs_that_the_masters_have(master: Master, url: str):
     async with master.leading(url) as archive:
         uids = {"expired": finished(master.cluster, "expired").uid}
         await expire_all(archive)
@@ -223,7 +224,7 @@ async def test_executors_keep_the_data_of_all_jobs_that_can_still_be_read(master
         master.cluster.apply(DeleteJob("deleted"))
         asked = [*uids.values(), 1, 10_000]  # with a job that is gone, and a job of a later state
 
-        assert set(await archive.deleted(asked)) == {uids["deleted"], 1}
+        assert set(await archive.deleted(asked)) == {uids["deleted"], uids["expired"], 1}
     async with master.leading() as archive:
         assert set(await archive.deleted(asked)) == {uids["deleted"], uids["expired"], 1}
         master.state.histories = (History("restored", master.state.revision, lacks_jobs=True),)

@@ -28,6 +28,7 @@ from tiflow.meta.projector import Projector, Source
 from tiflow.meta.records import Batch, JobRow, Position
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOBS, PROJECTION, open_engine
 from tiflow.meta.writer import ForeignWriter, Store
+from tiflow.sched.state.model import History
 
 WITHIN_S = 30.0
 
@@ -379,3 +380,27 @@ async def test_a_job_that_the_database_rejects_is_reported_and_does_not_block_th
     async with running(after := projector_of(url, state, term=3)):
         await until(lambda: in_database(url) == state.jobs)
         await until(lambda: not after.refused)
+
+
+@pytest.mark.parametrize(("restored_at", "is_accepted"), [(4, False), (5, True)])
+async def test_a_restored_cluster_continues_a_database_only_if_it_has_all_its_changes(
+    url: str, restored_at: int, is_accepted: bool
+) -> None:
+    """The leader is new, and has passed the revision of the database, so the revisions alone show nothing."""
+    original, restored = State(), State()
+    for _ in range(5):
+        original.put("job")
+    async with running(before := projector_of(url, original)):
+        await until(lambda: before.position.revision == 5)
+    restored.restores = History(CLUSTER), History("restored", restored_at)
+    for _ in range(9):
+        restored.put("other")
+
+    async with running(projector := projector_of(url, restored, term=2)):
+        await until(lambda: projector.contacted)
+
+    assert (len(in_database(url)) == 9) is is_accepted
+    assert ("restored from an older state" in projector.error) is not is_accepted
+    if is_accepted:
+        with pytest.raises(ForeignWriter, match="restored from an older state"):
+            store_of(url, term=3).claim()  # the original, if it was not lost after all

@@ -18,7 +18,7 @@ from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
 from tiflow.meta.tables import JOBS, open_engine
 from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
-from tiflow.sched.state.commands import AnyCommand, SubmitJob
+from tiflow.sched.state.commands import AnyCommand, MarkState, SubmitJob
 from tiflow.spec.model import Attachment, Blob, JobSpec, Python
 
 
@@ -73,7 +73,11 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
     jobs = new.state.jobs
     assert {id: job.paused for id, job in jobs.items()} == {"good": False, "pool": True, "heir": False}
     assert "its calls and their results are lost" in jobs["pool"].restore_note
+    repeated = new.cluster.apply(SubmitJob(done.spec, done.token, new.cluster.now_ms))
+    assert (repeated.uid, "done" in jobs) == (done.uid, False), "a repeated submission does not run again"
+    new.cluster.apply(MarkState())
     async with new.leading(url) as archive:
+        assert await archive.deleted([done.uid]) == [], "executors have the only copy of its files"
         await mirrored(archive)
         for id, key, value in (("good", "small", b"1"), ("good", "large", LARGE), ("heir", "small", b"2")):
             assert (await archive.checkpoints.get(ResolvedOwner(jobs[id].uid, "", 1), key)).value == value

@@ -7,6 +7,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import eventually
+from tests.support.rest import Http
 
 FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = archive.PRUNE_INTERVAL_S = 0.1"
 #: the loop that archives jobs has a bug, once a file exists
@@ -59,6 +60,15 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         with pytest.raises(tiflow.FailedPrecondition, match="has expired on the masters"):
             needs_masters()
     assert client.run_command(["true"], id="failed").wait(timeout_s=30).state == "Finished"
+    only_failed = {"action": "delete", "filter": {"state": ["Failed"]}, "expect": 1}
+    assert not Http.of(cluster, "m1")("POST", "jobs/bulk", only_failed)["errors"]
+    assert [job.state for job in client.list() if job.id == "failed"] == ["Finished"], "only the older job matches"
+    newer = client.run_command(["true"], id="large")
+    newer.wait(timeout_s=30)
+    newer.delete()
+    with pytest.raises(tiflow.NotFound):
+        newer.delete()  # a repeated deletion must not hit the older job
+    assert client.get("large").state == "Canceled"
     client.delete("succeeded")
     with pytest.raises(tiflow.NotFound):
         client.get("succeeded")

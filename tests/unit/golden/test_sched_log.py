@@ -305,7 +305,8 @@ class Recorder:
         limits = ClusterLimits(*(limit + 1 for limit in astuple(ClusterLimits())))
         restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
         restored = replace(restored, reason="its steps are lost")
-        self.propose(SetLimits(limits), RestoreJob("lost", 5), restored, MarkState())
+        submissions = RestoreJob("lost", 5, ended=(("token-ended", "ended", 3),))
+        self.propose(SetLimits(limits), RestoreJob("lost", 5), submissions, restored, MarkState())
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
         """Return a job with the fields that `submission` does not use."""

@@ -275,13 +275,17 @@ class JobService:
 
     async def _unarchive_with_children(self, job: Job) -> None:
         """A retry of a durable job continues its children in the same command."""
-        jobs = [(job.id, job.uid)]
-        for id, uid in jobs if self._context.archive else ():
-            assert self._context.archive is not None
-            await self._context.archive.unarchive(id, uid)
-            jobs += [
-                (step.child_id, step.child_uid) for step in repeated_steps(self._context.state, uid) if step.child_uid
-            ]
+        archive = self._context.archive
+        if archive is None:
+            return
+        await archive.unarchive(job.id, job.uid)
+        uids = [job.uid]
+        for uid in uids:  # it grows
+            children = [step for step in repeated_steps(self._context.state, uid) if step.child_uid]
+            for step in children:
+                with suppress(FailedPrecondition):  # the child has expired; the command explains what that means
+                    await archive.unarchive(step.child_id, step.child_uid)
+                uids.append(step.child_uid)
 
     async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
         """Return the uid to which a command is limited; 0: none. Raises NotFound and PermissionDenied for `uid`."""

@@ -146,8 +146,8 @@ class Archive:
         return uid not in self._machine.state.deleted and uid not in self._machine.state.job_ids
 
     async def deleted(self, uids: list[int]) -> list[int]:
-        """Return those of the jobs that this cluster had, but that nobody can read any more. Executors then remove
-        their data. Raises Unavailable."""
+        """Return those of the jobs that this cluster had, and that were deleted or have expired. Executors then
+        remove their data. Raises Unavailable."""
         state = self._machine.state
         left_out = max((history.after for history in state.histories if history.lacks_jobs), default=0)
         had = [uid for uid in uids if left_out < uid <= state.revision or uid in state.deleted]
@@ -156,10 +156,12 @@ class Archive:
         if left and self.has_jobs:
             archived = await self.read(partial(History.ended_revisions, uids=left))
             left = [uid for uid in left if uid not in archived]
-        mirror = self.mirror_of_expired
-        if left and mirror is not None:
-            expired = await mirror.read(partial(History.ended_revisions, uids=left))
-            left = [uid for uid in left if uid not in expired]
+        # After a rebuild, the executors have the only copy of the output files of the lost cluster's jobs.
+        rebuilt_at = state.histories[1].after if state.restored_from else 0
+        of_lost_cluster = [uid for uid in left if uid <= rebuilt_at]
+        if of_lost_cluster and self.mirror is not None:
+            known = await self.mirror.read(partial(History.ended_revisions, uids=of_lost_cluster))
+            left = [uid for uid in left if uid not in known]
         unreadable = set(left)
         return [uid for uid in gone if uid in unreadable or uid in state.deleted]
 

@@ -43,6 +43,8 @@ class Mirror:
         """Return those of the archived jobs that the database has with the given `mod_revision`, and write the other
         jobs next. The projector's position proves nothing: the database may just have been reverted to a backup.
         Raises Unavailable."""
+        if not self.projector.contacted:  # the database may belong to another history, with the same uids
+            return {}
         stored = await self.read(lambda history: history.archived_revisions([job.uid for job in jobs]))
         confirmed = {job: revision for job, revision in jobs.items() if stored.get(job.uid) == revision}
         self._source.write_again([job.uid for job in jobs if job not in confirmed])

@@ -29,7 +29,7 @@ from tiflow.sched.apply.checkpoints import COPIED, has_inherited
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.prune import archive_of, spec_size
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Group, Job, JobEvents, Saved
+from tiflow.sched.state.model import Group, History, Job, JobEvents, Saved
 from tiflow.sched.state.tables import Tables
 
 BATCH_JOBS = 100  #: jobs from the state in one batch; the event loop collects them without a pause
@@ -86,6 +86,9 @@ class MirrorSource:
 
     def position(self) -> Position:
         return Position(self._machine.state.revision, self._machine.state.archived)
+
+    def histories(self) -> tuple[History, ...]:
+        return self._machine.state.histories
 
     def restart(self) -> None:
         state = self._machine.state

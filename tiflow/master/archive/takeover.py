@@ -35,6 +35,7 @@ from tiflow.spec.model import SECRET_FILE, JobSpec
 RETRY_S = 0.5
 CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
 JOBS_AT_ONCE = 20
+SUBMISSIONS_AT_ONCE = 1_000
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -112,6 +113,11 @@ class Takeover:
                 f"cluster {state.restored_from}: another cluster has taken over the database; stop one of the two"
             )
         await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor))
+        history = History(self._engine, lost.cluster_id)
+        ended = await _retry_while_unavailable(partial(history.submissions, state.limits.clients_max))
+        for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):
+            part = tuple(ended[start : start + SUBMISSIONS_AT_ONCE])
+            await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, ended=part))
         uids: dict[int, int] = {}
         for start in range(0, len(lost.jobs), JOBS_AT_ONCE):
             rows = lost.jobs[start : start + JOBS_AT_ONCE]
@@ -180,7 +186,7 @@ def why_it_cannot_continue(spec: JobSpec) -> str:
     reasons = []
     if spec.durable:
         reasons.append("its steps are lost, so resuming it repeats all of them")
-    if spec.open:
+    if spec.is_pool:
         reasons.append("its calls and their results are lost; cancel it, and run its program again")
     if any(group.attachments for group in groups):
         reasons.append("its uploaded code or data is lost unless an executor still has it; else submit it again")

@@ -6,6 +6,7 @@ from itertools import islice
 from tiflow.errors import AlreadyExists, FailedPrecondition
 from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.apply.schedules import set_archived_run
+from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import PruneJobs, RestoreJob
 from tiflow.sched.state.draft import Draft
@@ -14,6 +15,7 @@ from tiflow.sched.state.model import (
     ArchivedJob,
     History,
     Job,
+    Submission,
     job_state,
 )
 from tiflow.sched.state.tables import Tables
@@ -98,6 +100,8 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
     state = draft.state
     if command.spec is None:
         if state.restored_from == command.cluster_id:
+            for token, job_id, uid in command.ended:
+                _restore_submission(draft, token, job_id, uid)
             return
         if state.restored_from or has_had_jobs(state):
             raise FailedPrecondition(
@@ -126,6 +130,15 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         spec_bytes=command.spec_bytes,
     )
     add_job(draft, with_deadlines(job, state.now_ms), "restored")
+    _restore_submission(draft, job.token, job.id, uid)
+
+
+def _restore_submission(draft: Draft, token: str, job_id: str, uid: int) -> None:
+    """Remember a submission to the lost cluster, so that its job does not run again if the client repeats it."""
+    client, number = parse_token(token)
+    known = draft.submissions.get(client) or draft.state.submissions.get(client)
+    if known is None or known.number <= number:
+        draft.submissions[client] = Submission(client, number, job_id, uid, draft.state.now_ms)
 
 
 def spec_size(spec: JobSpec) -> int:

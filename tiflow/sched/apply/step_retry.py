@@ -75,7 +75,7 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
             draft.job_steps[uid, step.spec.number] = None
         elif (child := state.job_of(step.child_uid)) is None:
             raise FailedPrecondition(
-                f"job {step.child_id}, a step of job {job.id}, was deleted; submit the job again"
+                f"job {step.child_id}, a step of job {job.id}, was deleted or has expired; submit the job again"
             )
         else:
             draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))

@@ -458,6 +458,8 @@ class RestoreJob(Record, frozen=True, tag=26):
     paused: bool = False
     spec_bytes: int = 0
     reason: str = ""  #: why the job cannot simply continue; see `Job.restore_note`
+    #: in further commands without `spec`: token, id and uid of jobs that have ended, the oldest first
+    ended: tuple[tuple[str, str, int], ...] = ()
 
 
 class StartWorkers(Record, frozen=True, tag=27):

@@ -18,6 +18,7 @@ def upgrade(op: Operations) -> None:
         "projection",
         _key("id", sa.SmallInteger()),
         _column("cluster_id", _name(128)),
+        _column("history", _name(128)),
         _column("term", sa.BigInteger()),
         _column("revision", sa.BigInteger()),
         _column("archived", sa.BigInteger()),
