@@ -77,11 +77,7 @@ def run(config: MasterConfig, *, restore: bool = False) -> int:
         with logging_setup.in_background(**asdict(config.log)):
             logging_setup.capture_grpc()
             interpreter.prepare()
-            try:
-                return eventloop.run(_serve(config, restore=restore))
-            except Exception as error:
-                log.critical("master_stopped", reason=repr(error))
-                raise
+            return eventloop.run(_serve(config, restore=restore))
     except Fatal as error:
         raise FailedPrecondition(f"data-dir = {config.data_dir}: {error}") from error
     except OSError as error:

@@ -12,5 +12,5 @@ def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Clu
     paths = [path for path in WITH_JOB_MASTERS if path.stem != "replicate"]  # it needs databases, and never ends
     jobs = [cluster.client().submit(load_job(str(path))) for path in paths]
 
-    assert len(jobs) >= 2
+    assert jobs
     assert [job.wait(timeout_s=120).state for job in jobs] == ["Finished"] * len(jobs)

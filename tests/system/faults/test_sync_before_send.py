@@ -194,7 +194,7 @@ def test_no_vote_or_acknowledgement_is_sent_before_it_is_on_disk(new_cluster: Ne
 def test_masters_that_send_before_they_persist_are_detected(new_cluster: NewCluster, tmp_path: Path):
     patches = tmp_path / "patches"
     patches.mkdir()
-    patch = "import tiflow.raft.consensus.persist_first\ntiflow.raft.persist_first._PERSIST_FIRST = frozenset()\n"
+    patch = "from tiflow.raft.consensus import persist_first\npersist_first._PERSIST_FIRST = frozenset()\n"
     (patches / "sitecustomize.py").write_text(patch)
     repository = Path(__file__).parents[3]
 

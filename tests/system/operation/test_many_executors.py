@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 
 COUNT = 110
-PATCH = "from tiflow.master.leader import leases; leases.STRETCH_MS = 1_000"  # fewer executors reach the limit
+PATCH = "from tiflow.master.sessions import leases; leases.STRETCH_MS = 1_000"  # fewer executors reach the limit
 
 
 def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_path: Path):

@@ -62,11 +62,11 @@ def check_names(*texts: str) -> None:
         assert used - of_jobs <= set(re.findall(r"(?m)^\w+", texts[0])), file
 
 
-def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster, monkeypatch):
+def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster, monkeypatch, tmp_path):
     executor = f"127.0.0.1:{free_port()}"
     patches = dict.fromkeys(("m1", "m2", "m3"), PATCH)
     configs = {"executor_config": {"http-addr": executor}, "master_config": {"executor-groups": {"a": {"slots": 1}}}}
-    cluster = new_cluster(executors=1, slots=2, patches=patches, **configs)
+    cluster = new_cluster(executors=1, slots=2, patches=patches, metadata_url=f"sqlite:///{tmp_path}/db", **configs)
     client, http = cluster.client(), cluster.http_addresses
     client._masters.call(api.CreateToken(*parse(TOKEN), "prometheus", "metrics"))
     client.run_command(["true"], count=5, id="done").wait()

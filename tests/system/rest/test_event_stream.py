@@ -17,7 +17,7 @@ def test_a_stream_continues_at_a_master_without_a_leader_and_with_archived_jobs(
     http, query = Http.of(cluster, last), "topic=jobs&topic=grid:missed/main&after=latest"
     with closing(Subscriber(Http.of(cluster, leader), query)) as first:
         http("POST", "jobs", WAITS | {"id": "seen"})
-        rows = [job | {"waiting": []} for job in http("GET", "jobs")["jobs"]]
+        rows = [job | {"waiting": [], "explanations": []} for job in http("GET", "jobs")["jobs"]]
         assert [event["job"] for event in first.next()] == rows
     http("POST", "jobs", {"id": "missed", "argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "attempts": 1})
     eventually(lambda: http("GET", "cluster?consistency=stale")["archived"])

@@ -30,6 +30,8 @@ from tiflow.exec.linux import capacity, syscalls
 from tiflow.exec.sandbox.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
+from tiflow.security.local_key import LocalKey
+from tiflow.security.principal import MASTER
 from tiflow.spec.model import Command, Limits
 
 pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
@@ -225,7 +227,8 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     if "signals" in promised or row == "ordinary-off":
         assert bool(pending >> signal.SIGURG - 1) == (row == "ordinary-off"), "kill -1"
     if "files" in promised or row == "root-off":
-        async with grpc.aio.insecure_channel(executor.address) as channel:
+        as_master = LocalKey(str(site.key), MASTER, "m1").channel_options(executor.address)
+        async with grpc.aio.insecure_channel(executor.address, as_master) as channel:
             for path, is_read in ((site.settings, row == "root-off"), (site.program, True)):
                 call = ExecutorStub(channel).ReadItems(pb.ReadItemsRequest(file=str(path)))
                 assert await call.code() == (grpc.StatusCode.OK if is_read else grpc.StatusCode.INVALID_ARGUMENT)

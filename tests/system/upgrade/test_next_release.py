@@ -55,7 +55,7 @@ sys.stdout.buffer.write(b"".join(machine.snapshot()))
 """
 GROUPS = 150
 HOUR_MS = 3_600_000
-OFTEN = "import tiflow.master.leader.term as leader; leader.MARK_EVERY_S = 0.5"
+OFTEN = "import tiflow.master.leader.scheduling_loop as leader; leader.MARK_EVERY_S = 0.5"
 LATER = "from tiflow.base.clock import SystemClock as C; now = C.now_ms; C.now_ms = lambda self: now(self) + {ms}"
 
 
