@@ -271,6 +271,7 @@ class World:
     def check_returning_member(self) -> None:
         """Check that a partitioned member does not depose the leader, neither during nor after the partition."""
         self.run_until(lambda: not self._handing_over() and self._settled(), SETTLE_S, "end their transfers")
+        self.run_until(self._all_know_leader, SETTLE_S, "hear from the leader")
         leader = next(member for member in self.members.values() if member.leads)
         assert leader.node is not None
         term = leader.node.term
@@ -335,6 +336,11 @@ class World:
 
     def _is_current(self, member: Member) -> bool:
         return len(member.machine.commands) == len(self.ledger.applied)
+
+    def _all_know_leader(self) -> bool:
+        """A follower that has just reconnected has no evidence of a leader, and rightly grants a pre-vote."""
+        followers = [member.node for member in self.members.values() if not member.leads]
+        return self._settled() and all(node._core._leader_contact_at >= 0 for node in followers)
 
     def _handing_over(self) -> bool:
         return any(member.node is not None and member.node._transferring for member in self.members.values())
