@@ -4,7 +4,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -279,7 +279,9 @@ class JobMethods(ClusterMethods):
             uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: the newest job with this id.
         """
         # without the uid, a request that is repeated after a lost reply would delete an older job with the same id
-        uid = uid or self.get(id).uid
+        if not uid:
+            with suppress(NotFound):  # if the archive has lost the job, the request still frees its id
+                uid = self.get(id).uid
         self._masters.call(api.DeleteJob(id, uid), done_if=NotFound)
 
     def watch(self, id: str) -> Iterator[JobInfo]:

@@ -21,6 +21,7 @@ from tiflow.meta.tables import (
     reason,
 )
 from tiflow.meta.writer import chunks, read_archives
+from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, Saved
 from tiflow.sched.state.snapshot import decode_state
@@ -28,6 +29,7 @@ from tiflow.spec.job_filter import STATES, JobFilter
 from tiflow.spec.views import Checkpoint
 
 LIMIT_MAX = 1_000
+SUBMISSIONS_PER_PAGE = 10_000
 ARCHIVE_BYTES_MAX = 16 << 30  #: maximum size of an unpacked archive; a larger one is corrupt
 
 T = TypeVar("T")
@@ -108,11 +110,22 @@ class History:
         rows = self._read(lambda connection: connection.execute(query).all())
         return {ArchivedJob(id, row.uid, row.state): row.token for row in rows}
 
-    def submissions(self, limit: int) -> list[tuple[str, str, int]]:
-        """Return token, id and uid of the newest jobs that have ended, the oldest first."""
+    def submissions(self, clients_max: int) -> list[tuple[str, str, int]]:
+        """Return token, id and uid of the newest ended job of each of the most recent clients, the oldest first."""
         query = sa.select(JOBS.c.token, JOBS.c.id, JOBS.c.uid).where(HAS_ENDED).order_by(JOBS.c.uid.desc())
-        rows = self._read(lambda connection: connection.execute(query.limit(limit)).all())
-        return [(row.token, row.id, row.uid) for row in reversed(rows)]
+
+        def work(connection: sa.Connection) -> list[tuple[str, str, int]]:
+            newest: dict[str, tuple[str, str, int]] = {}
+            page = connection.execute(query.limit(SUBMISSIONS_PER_PAGE)).all()
+            while page and len(newest) < clients_max:
+                for row in page:
+                    if row.token and "/" not in row.token:  # other jobs were started by a schedule or by a job
+                        client, _ = parse_token(row.token)
+                        newest.setdefault(client, (row.token, row.id, row.uid))
+                page = connection.execute(query.where(JOBS.c.uid < page[-1].uid).limit(SUBMISSIONS_PER_PAGE)).all()
+            return list(newest.values())[:clients_max][::-1]
+
+        return self._read(work)
 
     def events(self, uid: int, *, after: tuple[int, int] = (0, 0), limit: int = LIMIT_MAX) -> list[EventRow]:
         """Return events in order. `after` is (revision, seq) of the last event on the previous page."""

@@ -62,7 +62,7 @@ async def change_jobs(call: Call) -> BulkResult:
                 request = api.DeleteJob(id, uid)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
-            errors[id, uid] = JobError(OutcomeUnknown.code, "no answer in time; repeat the action for this job")
+            errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")
             try:
                 await call.ask(request)
                 del errors[id, uid]
@@ -73,10 +73,18 @@ async def change_jobs(call: Call) -> BulkResult:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
                 await asyncio.gather(*(change() for _ in range(AT_ONCE)))
-        untouched = JobError(Unavailable.code, "not started in time; repeat the action for this job")
-        errors.update(dict.fromkeys(left, untouched))
+        for id, uid in left:
+            errors[id, uid] = JobError(Unavailable.code, f"not started in time; {_remedy(bulk, uid)}")
     result.errors.update({id: error for (id, _), error in errors.items()})
     return result
+
+
+def _remedy(bulk: Bulk, uid: int) -> str:
+    if bulk.action != "delete":
+        return "repeat the action for this job"
+    if uid:
+        return f"repeat the deletion with DELETE and ?uid={uid}"
+    return "check that the job still exists before you repeat the deletion"
 
 
 async def _matching_jobs(call: Call, wanted: JobFilter) -> list[tuple[str, int]]:

@@ -38,3 +38,16 @@ def test_a_missing_database_is_unavailable(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/no/such/directory/m.db"
     with history_of(url, "mine") as history, pytest.raises(Unavailable, match="unable to open database file"):
         history.list_jobs()
+
+
+def test_a_busy_client_does_not_hide_the_submissions_of_others(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiflow.meta.queries.SUBMISSIONS_PER_PAGE", 2)
+    state, busy = State(), "a" * 32
+    tokens = ["too-old", "key", *(f"{busy}#{number}" for number in range(5)), "7/1", ""]
+    for number, token in enumerate(tokens):
+        state.put(f"job{number}", state="Finished", token=token)
+    store = store_of(url)
+    assert store.write(store.claim(), state.changes())
+
+    with history_of(url) as history:
+        assert history.submissions(2) == [("key", "job1", 2), (f"{busy}#4", "job6", 7)]

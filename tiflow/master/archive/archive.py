@@ -150,6 +150,8 @@ class Archive:
         remove their data. Raises Unavailable."""
         state = self._machine.state
         left_out = max((history.after for history in state.histories if history.lacks_jobs), default=0)
+        if self._copy.has_lost_jobs:  # a job that is missing has not necessarily expired, and a backup may have it
+            left_out = state.revision
         had = [uid for uid in uids if left_out < uid <= state.revision or uid in state.deleted]
         gone = [uid for uid in had if uid not in state.job_ids]
         left = [uid for uid in gone if uid not in state.deleted]

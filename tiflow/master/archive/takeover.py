@@ -114,7 +114,7 @@ class Takeover:
             )
         await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor))
         history = History(self._engine, lost.cluster_id)
-        ended = await _retry_while_unavailable(partial(history.submissions, state.limits.clients_max))
+        ended = await asyncio.to_thread(history.submissions, state.limits.clients_max)
         for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):
             part = tuple(ended[start : start + SUBMISSIONS_AT_ONCE])
             await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, ended=part))
