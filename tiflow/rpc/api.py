@@ -1,8 +1,8 @@
 """The methods that masters serve to clients.
 
 Each method is a class: its fields are the request, `Request[...]` has the type of the reply, `right` says who may
-call it, and other class variables control how it is handled. Masters implement it as a method with the same name in
-snake_case: `CancelJob` as `cancel_job`.
+call it, and other class variables control how it is handled. `tiflow.master.api.handlers` maps each class to the
+method that handles it.
 
 Requests and replies are msgpack over gRPC. Fields with their default value are not sent, so an older master only
 refuses requests that use fields which it does not know. The types here limit numbers and lengths; the leader
