@@ -29,7 +29,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
-from tiflow.rpc.server import AUTHORIZATION, STALE, USER, own_name
+from tiflow.rpc.server import AUTHORIZATION, RENEWS, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
@@ -58,6 +58,7 @@ class MasterChannel:
         token_file: The file with the token of `context`.
         context: Name of the context that has these settings, if any.
         anonymous: Whether to send no token, not even one that is saved or in the environment.
+        renewal: The proof with which an anonymous executor renews its certificate.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class MasterChannel:
         token_file: str = "",
         context: str = "",
         anonymous: bool = False,
+        renewal: bytes = b"",
     ) -> None:
         self.addresses = tuple(addresses)
         self.timeout_s = timeout_s
@@ -81,7 +83,9 @@ class MasterChannel:
         uses_token = token or token_file or not (has_certificate or anonymous)
         self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
         self._fingerprint = self._token.authority() if self._token and tls is None else ""
-        self._name = () if self.uses_tls else ((USER, own_name().encode()),)
+        self._without_token = () if self.uses_tls else ((USER, own_name().encode()),)
+        if renewal:
+            self._without_token = ((RENEWS, renewal),)
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[tuple[object, ...], Any] = {}  #: by the arguments of `channel`
@@ -99,7 +103,7 @@ class MasterChannel:
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
         token = self._token and (self.uses_tls or is_local_address(address)) and self._token.get(address)
-        proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
+        proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._without_token
         return (*proof, (STALE, "1")) if address == self.stale_address else proof
 
     def only(self, address: str, timeout_s: float) -> "MasterChannel":

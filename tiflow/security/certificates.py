@@ -1,5 +1,6 @@
 """A small certificate authority (CA), whose key and certificate are files in a directory."""
 
+import hashlib
 import ipaddress
 import os
 import re
@@ -25,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
 from tiflow.base.values import show
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated
 from tiflow.security.files import write_file
 from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, MASTER_HOST, Principal, from_uri, to_uri
 
@@ -37,6 +38,7 @@ CHAIN_MAX: Final = 8
 #: A serial number is this mark, the time of issue in milliseconds (48 bits), and 80 random bits. See
 #: `is_revoked`.
 _SERIAL_MARK: Final = 0x7469_666C
+_RENEWAL_PREFIX: Final = b"tiflow renewal\0"  #: keeps the signature from having a meaning in another protocol
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 
@@ -175,6 +177,28 @@ def load_public_key(data: bytes) -> ec.EllipticCurvePublicKey:
     raise InvalidArgument("public_key: must be a key of the curve P-256, as DER")
 
 
+def prove_renewal(cert_path: Path, key_path: Path) -> bytes:
+    """Return a certificate, followed by a signature with its key. Unlike a handshake, this proves the possession of
+    the key even after the certificate has expired. Raises OSError, and InvalidArgument for a damaged key."""
+    pem = cert_path.read_bytes()
+    with suppress(ValueError, TypeError):
+        key = load_pem_private_key(key_path.read_bytes(), None)
+        if isinstance(key, ec.EllipticCurvePrivateKey):
+            return pem + b"\0" + key.sign(_RENEWAL_PREFIX + pem, ec.ECDSA(hashes.SHA256()))
+    raise InvalidArgument(f"{key_path}: is damaged; remove its directory, and join with a new token")
+
+
+def check_renewal(proof: bytes) -> bytes:
+    """Return the certificate in a result of `prove_renewal`, without checking its issuer. Raises Unauthenticated."""
+    pem, _, signature = proof.partition(b"\0")
+    with suppress(ValueError, InvalidSignature, UnsupportedAlgorithm):
+        key = x509.load_pem_x509_certificate(pem).public_key()
+        if isinstance(key, ec.EllipticCurvePublicKey):
+            key.verify(signature, _RENEWAL_PREFIX + pem, ec.ECDSA(hashes.SHA256()))
+            return pem
+    raise Unauthenticated("the request is not signed with the key of its certificate")
+
+
 def principal_of(certificate: x509.Certificate) -> tuple[str, Principal] | None:
     """Return the cluster and the principal that a certificate names; None unless it has exactly one valid URI."""
     names = _extension(certificate, x509.SubjectAlternativeName) or ()
@@ -186,12 +210,14 @@ def principal_of(certificate: x509.Certificate) -> tuple[str, Principal] | None:
     mark, issued_at_ms = divmod(certificate.serial_number >> 80, 1 << 48)
     if mark != _SERIAL_MARK:
         issued_at_ms = int(certificate.not_valid_before_utc.timestamp()) * 1_000
+    public_key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return cluster, replace(
         principal,
         proof="certificate",
         proof_id=f"{certificate.serial_number:x}",
         issued_at_ms=issued_at_ms,
         expires_at_ms=int(certificate.not_valid_after_utc.timestamp()) * 1_000,
+        key_id=hashlib.sha256(public_key).hexdigest()[:32],
     )
 
 

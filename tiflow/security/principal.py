@@ -16,6 +16,8 @@ UNVERIFIED: Final = "unverified"
 ROLES: Final = ("viewer", "submitter", "operator", "admin")  #: each includes those before it
 VIEWER, SUBMITTER, OPERATOR, ADMIN = ROLES
 METRICS, JOIN = "metrics", "join"  #: roles of tokens that have a single purpose
+#: the proof of an executor that asks for a new certificate. Its old certificate may have expired
+RENEWAL: Final = "renewable certificate"
 PROJECTS_MAX: Final = 32
 DEFAULT_CLUSTER: Final = "default"
 #: a name in the certificate of each master, by which callers recognize it. No real host has this name (RFC 6761)
@@ -33,6 +35,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
     proof_id: str = ""  #: id of the token, or serial number of the certificate
     issued_at_ms: int = 0  #: of the certificate, for revocations; masters sign with the time just after the last one
     expires_at_ms: int = 0  #: 0: never
+    key_id: str = ""  #: digest of the public key in the certificate
 
     def has_role(self, role: str) -> bool:
         """Whether it has one of ROLES, or a higher one."""

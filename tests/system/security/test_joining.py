@@ -1,9 +1,12 @@
 """Executors join with a token, and get nothing but their own name."""
 
 import shutil
+import signal
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -18,6 +21,7 @@ from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import certificates
 from tiflow.security.certificates import public_key_of
+from tiflow.security.principal import EXECUTOR, Principal
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import new_token
 
@@ -133,6 +137,59 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
             Path(tls.cert_path).write_bytes(certificate)
             with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.Unauthenticated):
                 masters.call(request)
+
+
+@pytest.mark.tier(2)
+def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_path: Path):
+    security = {"ca-key-path": f"{tmp_path}/certificates/ca-key.pem", "executor-cert-ttl": "8s"}
+    config = {"security": security}
+    with Cluster(masters=1, executors=0, tls=True, data_dir=tmp_path, master_config=config) as cluster:
+        admin, (master,) = cluster.client(), cluster.addresses
+        names = "running", "restarted", "removed", "revoked"
+        for name in names:
+            (token := tmp_path / f"{name}.token").write_text(admin.tokens.create_for_executor(name))
+            cluster.join_executor(name, token)
+        cluster.wait_executors(len(names))
+        for name in names:
+            (tmp_path / f"{name}.token").unlink()
+
+        def paths(name: str) -> tuple[Path, Path]:
+            return cluster.data_dir(name) / "tls/executor.pem", cluster.data_dir(name) / "tls/executor-key.pem"
+
+        def has_expired(name: str) -> bool:
+            return load_pem_x509_certificate(paths(name)[0].read_bytes()).not_valid_after_utc < datetime.now(UTC)
+
+        def call(proof: bytes, request: api.Request[object]) -> None:
+            addresses = list(cluster.addresses.values())
+            with MasterChannel(addresses, tls=Tls(cluster.tls.ca_path), anonymous=True, renewal=proof) as masters:
+                masters.call(request)
+
+        cluster.kill("removed", signal.SIGTERM)
+        too_late_s = time.time() + 8
+        admin.revoke_certificates("revoked")
+        cluster.kill(master)
+        cluster.kill("restarted")
+        eventually(lambda: all(map(has_expired, names)) and time.time() > too_late_s)
+        cluster.restart("restarted")
+        cluster.restart(master)
+
+        eventually(lambda: not has_expired("running") and not has_expired("restarted"))
+        eventually(lambda: {one.name for one in admin.executors() if one.state == "alive"} == set(names[:2]))
+        assert admin.run(bytes, 1_000) == bytes(1_000)
+
+        # an earlier executor with the name of a living one, but with another key
+        earlier = certificates.issue(cluster.certificates, Principal(EXECUTOR, "running"), ["h"], days=-1)
+        request = api.IssueCertificate("", "h", public_key_of(tmp_path / "key.pem"))
+        for files, reason in (
+            (paths("removed"), "away for longer"),
+            (paths("revoked"), "was revoked"),
+            (map(Path, earlier[1:]), "away for longer"),
+            ((paths("running")[0], paths("removed")[1]), "not signed with the key"),
+        ):
+            with pytest.raises(tiflow.Unauthenticated, match=reason):
+                call(certificates.prove_renewal(*files), request)
+        with pytest.raises(tiflow.Unauthenticated):
+            call(certificates.prove_renewal(*paths("running")), api.GetCaller())
 
 
 def try_to_join(cluster: Cluster, token_file: Path, *options: str) -> str:

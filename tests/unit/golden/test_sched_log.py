@@ -360,7 +360,7 @@ class Recorder:
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
-        self.propose(*(RegisterExecutor("uid-9", where, "e9", "h9:1", 1, location=where) for where in "ab"))
+        self.propose(*(RegisterExecutor("uid-9", at, "e9", "h9:1", 1, location=at, key_id="key") for at in "ab"))
         self.propose(NoteBuild(state.jobs["rare-now"].uid, "e9"))
         self.propose(CloseGroups(state.jobs["rare-now"].uid, "it cannot be planned"))
 

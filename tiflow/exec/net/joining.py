@@ -16,7 +16,7 @@ from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Tif
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import tokens
-from tiflow.security.certificates import hosts_of, is_key_of, is_signed_by, public_key_of
+from tiflow.security.certificates import hosts_of, is_key_of, is_signed_by, prove_renewal, public_key_of
 from tiflow.security.files import write_file
 from tiflow.security.principal import EXECUTOR
 from tiflow.security.tls import Tls, covers, trust_on_first_use
@@ -93,7 +93,8 @@ class Enrollment:
                 pause_s = CHECK_S
             except (TiflowError, OSError) as error:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))
-                pause_s = min(2 * pause_s, RETRY_S_MAX)
+                if not isinstance(error, Unavailable):  # after an outage, the next session may need the certificate
+                    pause_s = min(2 * pause_s, RETRY_S_MAX)
 
     def _ask_for_token(self, reason: str) -> None:
         log.warning(
@@ -157,8 +158,7 @@ class Enrollment:
     def _obtain(self, masters: list[str]) -> None:
         """Ask with the current certificate, or else with the token, or else without a proof."""
         try:
-            self._tls.check()
-            self._request(MasterChannel(masters, CALL_S, tls=self._tls), self._config.name, "certificate_obtained")
+            self._renew(masters)
         except TiflowError as error:
             if self._has_token():
                 self._join_with_token(masters)
@@ -172,6 +172,13 @@ class Enrollment:
                 self._join_without_token(masters)
             else:
                 raise _NeedsToken("an executor that is reachable from other machines needs a token") from None
+
+    def _renew(self, masters: list[str]) -> None:
+        """The certificate is not used for the handshake, because it may have expired while the masters were down."""
+        self._tls.own()  # raises InvalidArgument if the executor has no certificate yet
+        proof = prove_renewal(Path(self._tls.cert_path), Path(self._tls.key_path))
+        channel = MasterChannel(masters, CALL_S, tls=Tls(self._tls.ca_path), anonymous=True, renewal=proof)
+        self._request(channel, self._config.name, "certificate_obtained")
 
     def _join_with_token(self, masters: list[str]) -> None:
         token = tokens.read_token(str(self._token_file), "token-file")

@@ -13,7 +13,7 @@ from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.state.commands import AdmitExecutor, RevokeCertificates, UseToken
 from tiflow.sched.state.model import Access, JoinedExecutor
-from tiflow.security.principal import EXECUTOR, JOIN, STRANGER, Caller, Principal
+from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
 from tiflow.security.tls import covers
 from tiflow.spec.rules import check_id
 
@@ -46,6 +46,8 @@ class JoinService:
             raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
         access = (await self._context.read()).access
         self._authenticator.check(principal)  # it may have been revoked in the meantime
+        if principal.proof == RENEWAL:
+            self._check_renewable(principal)
         if f"{name}/{principal.proof_id}" in access.revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new one")
         key = load_public_key(request.public_key)
@@ -67,6 +69,24 @@ class JoinService:
             leader.dispatcher.send_access()
             return await self.issue_certificate(request, caller)
         return authority.trusted(), certificate
+
+    def _check_renewable(self, principal: Principal) -> None:
+        """Refuse an expired certificate, unless the cluster had an executor with this key within the last validity.
+
+        Only a leader ends an executor. So an outage of the masters never counts against an executor, whereas the key
+        on a machine that was removed still becomes worthless."""
+        now_ms = self._proposer.wall_ms()
+        if now_ms < principal.expires_at_ms:
+            return
+        since_ms = now_ms - self._ttl.total_seconds() * 1_000
+        for executor in self._context.state.executors.values():
+            is_same = executor.name == principal.name and executor.key_id == principal.key_id
+            if is_same and (executor.alive or executor.ended_at_ms > since_ms):
+                return
+        raise Unauthenticated(
+            f"the certificate of {principal.name} has expired, and that executor was away for longer than "
+            "executor-cert-ttl; join with a new token from `tiflow executor token`"
+        )
 
     def _check_not_reserved(self, name: str) -> None:
         if any(one.role == JOIN and fnmatchcase(name, one.name) for one in self._authenticator.tokens.values()):
@@ -108,7 +128,7 @@ def _allowed_name(principal: Principal, name: str) -> str:
     if principal == STRANGER:
         check_id("name", name)
         return name
-    if principal.role != JOIN and (principal.kind, principal.proof) != (EXECUTOR, "certificate"):
+    if principal.role != JOIN and not (principal.kind == EXECUTOR and principal.key_id):
         raise FailedPrecondition("an executor gets a certificate only for a token from `tiflow executor token`")
     if "*" in name:
         raise InvalidArgument(f"name: is missing; set --name to one that matches {principal.name}")

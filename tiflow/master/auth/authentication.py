@@ -11,7 +11,18 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
-from tiflow.security.principal import EXECUTOR, JOIN, MASTER, SUBMITTER, TASK, UNVERIFIED, USER, VIEWER, Principal
+from tiflow.security.principal import (
+    EXECUTOR,
+    JOIN,
+    MASTER,
+    RENEWAL,
+    SUBMITTER,
+    TASK,
+    UNVERIFIED,
+    USER,
+    VIEWER,
+    Principal,
+)
 from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
@@ -174,11 +185,13 @@ class Authenticator:
             return ""
         if principal.kind == TASK:
             return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
-        if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
+        if proof != RENEWAL and 0 < principal.expires_at_ms <= self._wall_ms():
             return _has_ended(principal, "has expired")
         if proof == "token" and (token := self.tokens.get(principal.proof_id)) and token.revoked_at_ms:
             return _has_ended(principal, "was revoked")
-        if proof == "certificate" and (at_ms := self._machine.state.access.revoked_names.get(principal.name)):
+        if proof in ("certificate", RENEWAL) and (
+            at_ms := self._machine.state.access.revoked_names.get(principal.name)
+        ):
             from tiflow.security.certificates import is_revoked
 
             if is_revoked(principal, at_ms):

@@ -6,15 +6,26 @@ from math import inf
 from typing import Any
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
-from tiflow.rpc.api import METHODS
-from tiflow.rpc.server import AUTHORIZATION, FORWARDED, ON_BEHALF, STALE, USER, Connections, host_of, printable
+from tiflow.rpc.api import METHODS, IssueCertificate
+from tiflow.rpc.server import (
+    AUTHORIZATION,
+    FORWARDED,
+    ON_BEHALF,
+    RENEWS,
+    STALE,
+    USER,
+    Connections,
+    host_of,
+    printable,
+)
 from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
-from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller, Principal
+from tiflow.security.principal import EXECUTOR, MASTER, RENEWAL, STRANGER, UNVERIFIED, Caller, Principal
 from tiflow.security.tls import Tls
 
 REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller receives the reason
@@ -62,6 +73,9 @@ class GrpcGate:
                 self.authenticator.remember(header, principal)
             elif connected := self.connections.identify(context, metadata):
                 principal = self.authenticator.check(connected)
+            elif self._tls and method == IssueCertificate.__name__ and RENEWS in metadata:
+                connected = _renewing_executor(self._tls, metadata[RENEWS])
+                principal = self.authenticator.check(connected)
             elif self._tls and method in METHODS and METHODS[method].right.joins:
                 if not self.is_joining_open():
                     raise Unauthenticated("joining without a token is closed")
@@ -99,6 +113,16 @@ class GrpcGate:
                 "insecure = false: the masters run with --insecure, so this executor would refuse their calls; "
                 "start the executor with --insecure, too"
             )
+
+
+def _renewing_executor(tls: Tls, proof: bytes) -> Principal:
+    """Return the owner of a certificate that may have expired. The leader decides whether it is still renewed."""
+    from tiflow.security.certificates import check_renewal
+
+    principal = tls.identify(check_renewal(proof))
+    if principal.kind != EXECUTOR:
+        raise Unauthenticated("only the certificate of an executor can be renewed")
+    return replace(principal, name=printable(principal.name), proof=RENEWAL)
 
 
 def _origin(data: bytes) -> tuple[Principal, str]:

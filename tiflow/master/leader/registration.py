@@ -72,7 +72,7 @@ class Registration:
                 return session
             assert executor is not None
         else:
-            executor = await self._register(hello)
+            executor = await self._register(hello, caller)
             self._leases.renew(executor.uid, executor.incarnation)
         if (old := self._sessions.pop(hello.uid, None)) is not None:
             old.close()
@@ -113,7 +113,7 @@ class Registration:
         session.final_report = True
         return session
 
-    async def _register(self, hello: pb.Hello) -> Executor:
+    async def _register(self, hello: pb.Hello, caller: Caller) -> Executor:
         state = self._machine.state
         command = RegisterExecutor(
             uid=hello.uid,
@@ -125,6 +125,7 @@ class Registration:
             version=hello.version,
             capacity=dict(sorted(hello.capacity.items())),
             location=hello.location,
+            key_id=caller.principal.key_id,
         )
         old = state.executors.get(hello.uid)
         try:

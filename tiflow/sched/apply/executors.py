@@ -51,6 +51,7 @@ def register_executor(draft: Draft, command: RegisterExecutor) -> Executor:
         boot_id=command.boot_id,
         capacity=command.capacity,
         location=command.location,
+        key_id=command.key_id,
     )
     draft.executors[executor.uid] = executor
     return executor

@@ -109,6 +109,8 @@ class RegisterExecutor(Record, frozen=True, tag=4):
     capacity: dict[str, int] = {}
     #: digest of the machine, its boot, and the lock of the data directory; "": unknown
     location: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
+    #: digest of the key in its certificate, by which it can renew the certificate after an outage; "": no TLS
+    key_id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
 
 
 class ExpireExecutor(Record, frozen=True, tag=5):

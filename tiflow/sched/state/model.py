@@ -381,6 +381,7 @@ class Executor(Record, frozen=True):
     #: resources that its running tasks may use together; cpu and memory are unlimited if missing
     capacity: dict[str, int] = field(default_factory=dict)
     location: str = ""  #: see `RegisterExecutor`
+    key_id: str = ""  #: see `RegisterExecutor`
 
 
 class AccessToken(Record, frozen=True):
