@@ -26,7 +26,8 @@ def new_id(rng: Random, now_ms: int) -> str:
 
 def is_new_id(job_id: str, now_ms: int) -> bool:
     """Whether an id from `new_id` was generated within NEW_MS of this time."""
-    seconds = sum(_ALPHABET.index(char) << 5 * at for at, char in enumerate(reversed(job_id[2:-_RANDOM_CHARS])))
+    time_chars = job_id[-_TIME_CHARS - _RANDOM_CHARS : -_RANDOM_CHARS]
+    seconds = sum(_ALPHABET.index(char) << 5 * at for at, char in enumerate(reversed(time_chars)))
     return abs(now_ms - seconds * 1_000) < NEW_MS
 
 

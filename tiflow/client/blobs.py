@@ -55,8 +55,7 @@ class Blobs:
     def resolve(self, project: str) -> str:
         """Return the project that the masters use for this one: a token may replace the default project."""
         if project == DEFAULT_PROJECT and not self._default_project:
-            own = self._masters.call(api.GetCaller()).projects
-            self._default_project = own[0] if len(own) == 1 else project
+            self._default_project = self._masters.call(api.GetCaller()).default_project or project
         return self._default_project if project == DEFAULT_PROJECT else project
 
     def store(self, project: str, blobs: Mapping[Blob, Read], name: str) -> Lease:
@@ -169,6 +168,7 @@ class Blobs:
     def read(self, project: str, blob: Blob) -> bytearray:
         """Return the content of a blob. Raises NotFound if no holder has it, and Unavailable."""
         data, failure = bytearray(), None
+        project = self.resolve(project)  # an executor knows only the project in the ticket
         until_s = time.monotonic() + self._masters.timeout_s
         while time.monotonic() < until_s:
             sources = self._masters.call(api.FindBlobs(project, (blob,)))

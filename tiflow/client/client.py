@@ -47,6 +47,7 @@ from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
+from tiflow.spec.names import project_in
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
 from tiflow.spec.views import Deployment, JobInfo
@@ -126,7 +127,8 @@ class Client(JobMethods):
             raise InvalidArgument("master_addrs is empty; write at least one address, for example 127.0.0.1:10240")
         name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
         self.context = name  #: name of the context in use; "": none
-        self.project = chosen.project  #: project of jobs and schedules that name none, from the context; "": none
+        #: the current project, from TIFLOW_PROJECT or the context; "": that of the token, or else `default`
+        self.project = chosen.project
         addresses = chosen.master_addrs
         paths = {"ca_path": chosen.ca_path, "cert_path": chosen.cert_path, "key_path": chosen.key_path}
         if not name and _is_replaced_by_token(paths):
@@ -145,6 +147,7 @@ class Client(JobMethods):
             token=chosen.token,
             token_file=chosen.token_file,
             context=name,
+            project=chosen.project,
         )
         self._executors = ExecutorChannels(self._masters)
         self._pid = os.getpid()
@@ -310,7 +313,7 @@ class Client(JobMethods):
 
         Args:
             job: A function of `tiflow.job`, or what its method `options` returns.
-            project: Default: that of the function, of the context, or of the previous version.
+            project: Default: that of the function, or the current project.
             dry_run: Change nothing, and return what would happen.
 
         Raises:
@@ -515,7 +518,10 @@ class Client(JobMethods):
         return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks)
 
     def _upload_for(self, options: dict[str, Any]) -> "Upload":
-        return self._new_upload(options.get("project") or self.project or DEFAULT_PROJECT)
+        return self._new_upload(self._project_for(options) or DEFAULT_PROJECT)
+
+    def _project_for(self, options: Mapping[str, Any]) -> str:
+        return options.get("project") or project_in(str(options.get("id", "")), self.project)
 
     def _run_tasks(self, work: Work, options: dict[str, Any], upload: "Upload", **fields: Any) -> JobHandle:
         name = options.get("name", "main")
@@ -576,8 +582,8 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             FailedPrecondition: No executor runs the same minor version of Python.
         """
-        if self.project and options.get("project") is None:
-            options["project"] = self.project
+        if options.get("project") is None and (project := self._project_for(options)):
+            options["project"] = project
         from tiflow.client.pool import PoolExecutor
 
         return PoolExecutor(
@@ -585,8 +591,9 @@ class Client(JobMethods):
         )
 
     def job(self, id: str) -> JobHandle:
-        """Return a handle for an existing job. Raises NotFound."""
-        return JobHandle(self, id, self.get(id).uid)
+        """Return a handle for a job of the current project, or with `PROJECT:ID` of any. Raises NotFound."""
+        job = self.get(id)
+        return JobHandle(self, job.id, job.uid)
 
     def as_completed(
         self, jobs: Iterable[JobHandle], timeout_s: float | None = None

@@ -16,6 +16,7 @@ from tiflow.base.values import parse_addresses, show
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir, write_file
 from tiflow.security.tokens import checked
+from tiflow.spec.rules import check_id
 
 NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 PATHS = ("ca_path", "cert_path", "key_path", "token_file")
@@ -30,7 +31,7 @@ class Context(Struct, frozen=True, rename="kebab"):
     key_path: str = ""
     token_file: str = ""
     token: str = ""
-    project: str = ""  #: of jobs and schedules that name none
+    project: str = ""  #: the current project
 
 
 class Config(Struct, frozen=True, rename="kebab"):
@@ -110,6 +111,8 @@ def check_context(name: str, context: Context, prefix: str) -> Context:
     if bool(context.cert_path) != bool(context.key_path):
         missing = "key-path" if context.cert_path else "cert-path"
         raise InvalidArgument(f"{prefix}{missing}: is missing; a certificate needs both cert-path and key-path")
+    if context.project:
+        check_id(f"{prefix}project", context.project)
     given = {key: path for key in PATHS if (path := getattr(context, key))}
     paths = {key: os.path.join(config_dir().absolute(), os.path.expanduser(path)) for key, path in given.items()}
     token = context.token and checked(context.token, f"{prefix}token")

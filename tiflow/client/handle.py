@@ -31,7 +31,7 @@ class JobHandle:
     """
 
     client: Client  #: client that submitted the job
-    id: str  #: job id
+    id: str  #: job id; `PROJECT:ID` if the job is not in the client's current project
     uid: int  #: unique number of the submission; a later job with the same id has another one
     # whether this program submitted the job and has not asked for its results yet
     _is_awaited: bool = field(default=False, compare=False, repr=False)
@@ -81,19 +81,19 @@ class JobHandle:
 
     def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""
-        return self.client.cancel(self.id)
+        return self.client.cancel(self.id, uid=self.uid)
 
     def pause(self) -> JobInfo:
         """Stop placing tasks of the job. See `Client.pause`."""
-        return self.client.pause(self.id)
+        return self.client.pause(self.id, uid=self.uid)
 
     def resume(self) -> JobInfo:
         """Resume the paused job. See `Client.resume`."""
-        return self.client.resume(self.id)
+        return self.client.resume(self.id, uid=self.uid)
 
     def retry(self, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
         """Run the failed and canceled tasks again. See `Client.retry`."""
-        return self.client.retry(self.id, group=group, tasks=tasks)
+        return self.client.retry(self.id, group=group, tasks=tasks, uid=self.uid)
 
     def restart(self, member: str = "") -> JobInfo:
         """Restart the members of the long-running job. See `Client.restart`."""

@@ -21,7 +21,7 @@ from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.member_progress import follow_members
-from tiflow.client.options import check_type
+from tiflow.client.options import check_type, in_project
 from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
@@ -253,7 +253,7 @@ class JobMethods(ClusterMethods):
             new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
         if not isinstance(new, JobSpec):
             raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
-        spec = replace(new, id=id)
+        spec = in_project(replace(new, id=id), "", self._masters.project)
         with shipping.shipped(spec, self._new_upload(spec.project)) as spec:
             return self._masters.call(api.UpdateJob(spec))
 

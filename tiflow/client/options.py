@@ -27,6 +27,7 @@ from tiflow.spec.model import (
     RetryPolicy,
     Work,
 )
+from tiflow.spec.names import project_in
 from tiflow.spec.parse import parse_resources, parse_selector
 from tiflow.spec.python import running, versions
 
@@ -243,9 +244,9 @@ def _with_packages(fields: dict[str, Any], work: Work, env: Any) -> dict[str, An
 
 
 def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:
-    """Return the job in `project`; without one, in `default` unless it has a project of its own."""
+    """Return the job in `project`; without one, in `default` unless the job or its id names a project."""
     check_type("project", project, str)
-    project = project or (default if spec.project == DEFAULT_PROJECT else "")
+    project = project or (project_in(spec.id, default) if spec.project == DEFAULT_PROJECT else "")
     return msgspec.structs.replace(spec, project=project) if project else spec
 
 

@@ -100,7 +100,7 @@ class Schedules:
         spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
         request = api.CreateSchedule(
             name=name,
-            spec=in_project(spec, project, self._project),
+            spec=in_project(structs.replace(spec, id=name), project, self._project),
             cron=cron,
             timezone=timezone,
             overlap=overlap,

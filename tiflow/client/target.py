@@ -7,6 +7,9 @@
 
 Addresses next to a context select some of its masters. Credentials that are arguments are always used. The others
 come from the context if there is one, and otherwise from the environment; never from both.
+
+The project is that of TIFLOW_PROJECT, or else of the context. In a task the variable has the task's project, so it
+applies only together with the task's cluster and token. Without a project, the masters use that of the token.
 """
 
 import os
@@ -20,6 +23,7 @@ from tiflow.client.contexts import Context, config_path, read_config
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.security.tokens import TOKEN_VARIABLES
+from tiflow.spec.rules import check_id
 
 _PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
 CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())
@@ -27,6 +31,23 @@ CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())
 
 def choose(given: Context, name: str | None = None) -> tuple[str, Context]:
     """Return the name of the context ("": none) and the settings for these arguments. Raises InvalidArgument."""
+    name, context = _choose_cluster(given, name)
+    project = os.environ.get("TIFLOW_PROJECT", "")
+    if project and not (is_in_task() and _has_own_access(name, context)):
+        check_id("TIFLOW_PROJECT", project)
+        context = replace(context, project=project)
+    return name, context
+
+
+def _has_own_access(name: str, context: Context) -> bool:
+    """Whether a client in a task uses another cluster or other credentials than its task."""
+    own_addresses = parse_addresses(os.environ.get("TIFLOW_MASTER_ADDRS", ""), "TIFLOW_MASTER_ADDRS")
+    if name or context.token or context.cert_path or os.environ.get("TIFLOW_TOKEN"):
+        return True
+    return set(own_addresses).isdisjoint(context.master_addrs)
+
+
+def _choose_cluster(given: Context, name: str | None) -> tuple[str, Context]:
     addresses, keys = given.master_addrs, ("master_addrs", "context")
     is_argument = bool(addresses) or name is not None
     if not is_argument:

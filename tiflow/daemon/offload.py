@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -22,4 +22,4 @@ async def offload(work: Callable[[], T]) -> T:
     """Run `work` in the thread. It must not change shared data. Its calls of C code hold the GIL, so each must
     be short."""
     async with _turns.setdefault(current_caller.get(), asyncio.Lock()):
-        return await asyncio.get_running_loop().run_in_executor(_thread, work)
+        return await asyncio.get_running_loop().run_in_executor(_thread, copy_context().run, work)

@@ -18,12 +18,11 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
-from tiflow.security.principal import Principal
+from tiflow.spec import names
 
-ID_CHARS_MAX = 128
+ID_CHARS_MAX = 128  #: of a job id, and of a project
 #: whether the current request is answered from this master's own copy, with or without a leader
 reads_stale: ContextVar[bool] = ContextVar("reads_stale", default=False)
-current_principal: ContextVar[Principal | None] = ContextVar("current_principal", default=None)
 
 
 class Context:
@@ -137,14 +136,8 @@ class Context:
     async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:
         """Return a job and the state that contains it: the current one, or one from the archive. With `uid` 0 it is
         the newest job with this id. Raises NotFound, and Unavailable if the job may be in a database that does not
-        answer. Raises PermissionDenied if the id has passed to a project that the caller may not see."""
-        found = await self._find(state, job_id, uid)
-        if (principal := current_principal.get()) is not None and principal.projects:
-            principal.check_sees(found[1].spec.project, f"job {job_id}")
-        return found
-
-    async def _find(self, state: State, job_id: str, uid: int) -> tuple[State, Job]:
-        if not 0 < len(job_id) <= ID_CHARS_MAX:
+        answer."""
+        if not 0 < len(names.bare(job_id)) <= ID_CHARS_MAX or len(names.project_in(job_id)) > ID_CHARS_MAX:
             raise InvalidArgument(f"id: must have 1 to {ID_CHARS_MAX} characters, got {len(job_id)}")
         job = state.jobs.get(job_id)
         if job is not None and uid in (0, job.uid):

@@ -25,6 +25,7 @@ from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, Saved
 from tiflow.sched.state.snapshot import decode_state
+from tiflow.spec import names
 from tiflow.spec.job_filter import STATES, JobFilter
 from tiflow.spec.views import Checkpoint
 
@@ -120,7 +121,7 @@ class History:
             while page and len(newest) < clients_max:
                 for row in page:
                     if row.token and "/" not in row.token:  # other jobs were started by a schedule or by a job
-                        client, _ = parse_token(row.token)
+                        client, _ = parse_token(row.token, row.id)
                         newest.setdefault(client, (row.token, row.id, row.uid))
                 page = connection.execute(query.where(JOBS.c.uid < page[-1].uid).limit(SUBMISSIONS_PER_PAGE)).all()
             return list(newest.values())[:clients_max][::-1]
@@ -223,7 +224,9 @@ def _conditions(wanted: JobFilter) -> Iterator[sa.ColumnElement[bool]]:
     if wanted.project:
         yield sa.or_(*(has_pair("project", name) for name in wanted.project))
     yield from (has_pair(key, value) for key, value in wanted.labels().items())
-    yield from (sa.func.instr(JOBS.c.id, as_ascii(part)) > 0 for part in (wanted.q, wanted.schedule) if part)
+    yield from (
+        sa.func.instr(JOBS.c.id, as_ascii(part)) > 0 for part in (names.bare(wanted.q), wanted.schedule) if part
+    )
     if wanted.submitted_after_ms:
         yield JOBS.c.submitted_at_ms > wanted.submitted_after_ms
     if wanted.submitted_before_ms:

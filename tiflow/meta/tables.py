@@ -57,9 +57,10 @@ JOBS = sa.Table(
     "jobs",
     METADATA,
     sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
+    # The key of the job, which begins with its project (`tiflow.spec.names`).
     # Not unique: expired jobs stay here, and their ids may be reused. Besides, MySQL's upsert acts on any unique key,
     # so a unique `id` would let a new job overwrite an older one.
-    sa.Column("id", _name(128), nullable=False, index=True),
+    sa.Column("id", _name(257), nullable=False, index=True),
     sa.Column("state", _name(32), nullable=False, index=True),
     sa.Column("type", _name(32), nullable=False),
     sa.Column("spec", _BYTES, nullable=False),

@@ -28,6 +28,7 @@ AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
 FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
 RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certificate; see `prove_renewal`
+PROJECT = "tiflow-project"  #: see `Caller.project`
 STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
 USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 UPLOADS_MAX = 32

@@ -29,7 +29,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
-from tiflow.rpc.server import AUTHORIZATION, RENEWS, STALE, USER, own_name
+from tiflow.rpc.server import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
@@ -57,6 +57,7 @@ class MasterChannel:
         token: See `ClientToken`. A client with a certificate uses only a token that is given here.
         token_file: The file with the token of `context`.
         context: Name of the context that has these settings, if any.
+        project: See `Caller.project`.
         anonymous: Whether to send no token, not even one that is saved or in the environment.
         renewal: The proof with which an anonymous executor renews its certificate.
     """
@@ -71,6 +72,7 @@ class MasterChannel:
         token: str = "",
         token_file: str = "",
         context: str = "",
+        project: str = "",
         anonymous: bool = False,
         renewal: bytes = b"",
     ) -> None:
@@ -80,6 +82,7 @@ class MasterChannel:
         self.given_tls = self._tls = tls  #: without the CA that a token names
         has_certificate = tls is not None and tls.cert_path
         self.context = context
+        self.project = project
         uses_token = token or token_file or not (has_certificate or anonymous)
         self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
         self._fingerprint = self._token.authority() if self._token and tls is None else ""
@@ -104,11 +107,16 @@ class MasterChannel:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
         token = self._token and (self.uses_tls or is_local_address(address)) and self._token.get(address)
         proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._without_token
-        return (*proof, (STALE, "1")) if address == self.stale_address else proof
+        metadata: list[tuple[str, str | bytes]] = list(proof)
+        if self.project:
+            metadata.append((PROJECT, self.project))
+        if address == self.stale_address:
+            metadata.append((STALE, "1"))
+        return tuple(metadata)
 
     def only(self, address: str, timeout_s: float) -> "MasterChannel":
         """Return a new channel to one master, with the same credentials."""
-        channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context)
+        channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context, project=self.project)
         if self.trusts(address):  # otherwise it has at most the token that is saved for this address
             channel._token = self._token
         return channel

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from tiflow.base.values import show
 from tiflow.errors import InvalidArgument, PermissionDenied
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
 
 MASTER, EXECUTOR, USER, TASK = "master", "executor", "user", "task"
@@ -44,6 +45,13 @@ class Principal(Struct, frozen=True, cache_hash=True):
     def sees(self, project: str) -> bool:
         return not self.projects or project in self.projects
 
+    @property
+    def default_project(self) -> str:
+        """The default project if it may see that, or else its only project; "": it has several."""
+        if self.sees(DEFAULT_PROJECT):
+            return DEFAULT_PROJECT
+        return self.projects[0] if len(self.projects) == 1 else ""
+
     def check_sees(self, project: str, what: str) -> None:
         """Raise PermissionDenied unless `what`, which belongs to `project`, is in one of its projects."""
         if not self.sees(project):
@@ -63,12 +71,19 @@ class Caller(Struct, frozen=True):
     peer: str = ""  #: its host
     timeout_s: float = float("inf")  #: time that it waits for the answer, in seconds
     forwarded: str = ""  #: name of the master that has sent the request; "": none
-    job_uid: int = 0  #: of the job whose project was checked, since its id may pass to another one; 0: no check
+    project: str = ""  #: the project that its environment or context has chosen; "": none
     accepts_stale: bool = False  #: whether a follower may answer from its own copy
 
     @property
     def name(self) -> str:
         return self.principal.name
+
+    @property
+    def current_project(self) -> str:
+        """The project that a job id or schedule name without a project refers to; "": the caller must name one."""
+        if self.project not in ("", DEFAULT_PROJECT):
+            return self.project
+        return self.principal.default_project
 
 
 STRANGER: Final = Principal("stranger", "")  #: a caller whose proof is missing or wrong

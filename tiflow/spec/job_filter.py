@@ -6,6 +6,7 @@ from typing import Annotated, Literal, TypeAlias, get_args
 from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.names import bare, project_in
 
 State: TypeAlias = Literal["Created", "Running", "Pausing", "Paused", "Canceling", "Canceled", "Finished", "Failed"]
 STATES: tuple[State, ...] = get_args(State)
@@ -45,9 +46,11 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         from tiflow.spec.cron import schedule_of  # slow to import
 
         types, projects, wanted_labels = set(self.type), set(self.project), self.labels().items()
+        searched, part = project_in(self.q, ""), bare(self.q)
         before_ms = self.submitted_before_ms or float("inf")
         return lambda id, type, project, labels, submitted_at_ms: (
-            self.q in id
+            part in bare(id)
+            and searched in ("", project)
             and (not types or type in types)
             and (not projects or project in projects)
             and wanted_labels <= labels.items()

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.spec.record import Record
-from tiflow.spec.rules import Between, Id, Length, OneOf, OptionalId
+from tiflow.spec.rules import Between, Id, InProject, Length, OneOf, OptionalId
 
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
 
@@ -365,7 +365,7 @@ class GroupSpec(Record, frozen=True):
 class JobSpec(Record, frozen=True):
     """The description of a job, as submitted. `load_job` reads one from a file."""
 
-    id: Id  #: job id; with "", the client generates one
+    id: Annotated[str, InProject()]  #: job id, unique in the project; with "", the client generates one
     groups: Annotated[tuple[GroupSpec, ...], Length(0, GROUPS_PER_JOB_MAX)]  #: groups of tasks
     priority: Annotated[int, Between(0, 100)] = 50  #: 0 to 100; jobs with a higher priority run first
     labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}  #: free text for finding the job

@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import URL_CHARS_MAX, Cause, Command, JobSpec
+from tiflow.spec.names import bare
 
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
 WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
@@ -74,5 +75,6 @@ def event_variables(cause: Cause, job_id: str, project: str) -> dict[str, str]:
     text = f"Job {cause.job_id} {what}" if what else f"Schedule {cause.schedule} could not start its job"
     text = (f"{text}: {cause.error}" if cause.error else text).replace("\0", "")
     fields = {name: None if value == 0 else value for name, value in asdict(cause).items()}
+    fields |= {"job_id": bare(cause.job_id), "schedule": bare(cause.schedule)}
     event = {"delivery_id": job_id, "text": text, "project": project, **fields}
     return {EVENT_VARIABLE: json.dumps(event), f"{EVENT_VARIABLE}_TEXT": text}

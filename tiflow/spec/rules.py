@@ -70,6 +70,18 @@ class _Id(Rule, frozen=True):
             raise InvalidField(key, f"must be {ID_WORDS}", value)
 
 
+class InProject(Rule, frozen=True):
+    """An `Id` of at most `high` characters, which may begin with `PROJECT:` (see `tiflow.spec.names`)."""
+
+    high: int = 128
+
+    def check(self, key: str, value: Any) -> None:
+        parts = value.split(":", 1)
+        if not all(map(_is_id, parts)):
+            raise InvalidField(key, f"must be {ID_WORDS}", value)
+        Length(1, self.high).check(key, parts[-1])
+
+
 class _Text(Rule, frozen=True):
     """Strings that can be passed to other programs: UTF-8 without NUL characters."""
 
@@ -88,7 +100,7 @@ class _Text(Rule, frozen=True):
 ID_CHARS = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 ID_WORDS = "1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 _is_id = re.compile(ID_CHARS).fullmatch
-Id: TypeAlias = Annotated[str, _Id()]  #: id or name of a job, group, executor, project, label or resource
+Id: TypeAlias = Annotated[str, _Id()]  #: name of a group, executor, project, label or resource
 OptionalId: TypeAlias = Annotated[str, _Id(or_empty=True)]
 
 
@@ -142,4 +154,4 @@ def is_generated_id(job_id: str) -> bool:
     return _GENERATED_ID.fullmatch(job_id) is not None
 
 
-_GENERATED_ID = re.compile("j-[01][0-9a-hjkmnp-tv-z]{11}")
+_GENERATED_ID = re.compile("(?:[^:]+:)?j-[01][0-9a-hjkmnp-tv-z]{11}")

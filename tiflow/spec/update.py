@@ -7,6 +7,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.model import Framework, JobSpec
+from tiflow.spec.names import shown
 
 #: keys of the job file, apart from [config] and the retry policy, that only take effect when a process starts
 _UPDATABLE = ("path", "timeout", "grace", "limits", "files", "attachments")
@@ -46,8 +47,8 @@ def changed_keys(old: JobSpec, new: JobSpec) -> tuple[str, ...]:
     ]
     if fixed := [key for key in others if key not in _UPDATABLE]:
         raise FailedPrecondition(
-            f"{', '.join(fixed)}: cannot change in an existing job; `tiflow job cancel {old.id}`, then "
-            f"`tiflow job submit FILE --from {old.id}` continues its work in a new one"
+            f"{', '.join(fixed)}: cannot change in an existing job; `tiflow job cancel {shown(old.id)}`, then "
+            f"`tiflow job submit FILE --from {shown(old.id)}` continues its work in a new one"
         )
     config = [f"config.{key}" for key in differing_keys(_config(old), _config(new))]
     return (*config, *_differing_fields(before.retry, after.retry), *others)

@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
+from tiflow.spec import names
 from tiflow.web.route import Call, Parameters, Stream, accepts_gzip
 
 EVENTS, GRID = "text/event-stream", "application/octet-stream"
@@ -34,12 +35,13 @@ async def subscribe(call: Call) -> Stream:
     for topic in topics:
         if not re.fullmatch(r"revision|jobs|executors|job:[^/,]+|grid:[^/]+/[^/,]+", topic):
             raise InvalidArgument(f"topic = {topic[:100]!r}: must be {_TOPICS}; repeat `topic` for several")
+        names.resolve(topic.partition(":")[2], call.by.current_project)  # a stream cannot report this error later
     resumed = call.headers.get("last-event-id")  # a browser repeats its first URL
     name, after = ("Last-Event-ID", resumed) if resumed else ("after", call.query.after)
     if not re.fullmatch(r"latest|[0-9]{1,16}", after):
         raise InvalidArgument(f"{name} = {after[:100]!r}: must be the id of a message, a Tiflow-Revision or latest")
     call.master.allow_stale(True)
-    parts = call.master.subscribe(topics, None if after == "latest" else int(after), call.by.principal.projects)
+    parts = call.master.subscribe(topics, None if after == "latest" else int(after), call.by.principal)
     return Stream(parts, EVENTS, {"cache-control": "no-store", "x-accel-buffering": "no"})  # for proxies
 
 

@@ -24,13 +24,13 @@ from tiflow.base.toml import suggest
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.security.principal import UNVERIFIED, Caller
+from tiflow.security.principal import UNVERIFIED, Caller, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
 T = TypeVar("T")
-Subscribe = Callable[[frozenset[str], int | None, tuple[str, ...]], AsyncGenerator[bytes, None]]  #: of `Feed`
+Subscribe = Callable[[frozenset[str], int | None, Principal], AsyncGenerator[bytes, None]]  #: of `Feed`
 
 PREFIX = "/api/v1/"
 CALLER = "tiflow.caller"  #: key in the scope of a request that has passed the gate

@@ -15,6 +15,7 @@ from tiflow.cli.job_file import errors_name, load, set_options
 from tiflow.cli.names import JOB, PROJECT
 from tiflow.cli.options import dry_run_option, given
 from tiflow.cli.output import echo, note, print_data
+from tiflow.spec.names import qualified
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
@@ -124,7 +125,8 @@ def submit(
     client = connect()
     with errors_name(file or f"job {from_job}"):
         if spec is None:
-            old = client.spec(from_job or "")
+            old = client.spec(qualified(from_job or "", project))
+            from_job = qualified(old.id, old.project)
             master_of(old)
             spec, project = replace(old, id=job_id), project or old.project
         if dry_run:
@@ -162,15 +164,13 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     \b
     Example: tiflow job update mirror mirror.toml
     """
-    from tiflow.client.options import in_project
-
     spec, project = _load(file, job_id, project, sets)
     client = connect()
     with errors_name(file):
-        spec = in_project(spec, project, client.get(job_id).project)
-        change = client.update(job_id, spec)
+        change = client.update(qualified(job_id, project), spec)
     if print_data(change):
         return
+    job_id = change.id
     echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
     if change.unchecked:
         echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)

@@ -17,6 +17,7 @@ from tiflow.client.durable.job import SCHEDULE_OPTIONS, Job, as_job
 from tiflow.client.handle import JobHandle
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
 from tiflow.rpc import api
+from tiflow.spec import names
 from tiflow.spec.items import items_encode
 from tiflow.spec.job_filter import STATES
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -34,6 +35,8 @@ def deploy(client: Client, function: object, project: str, dry_run: bool) -> Dep
     settings = _DEFAULTS | {key: job._options[key] for key in SCHEDULE_OPTIONS if key in job._options}
     if settings["cron"]:
         _check_needs_no_arguments(job, settings["cron"])
+    project = project or job._options.get("project", "")
+    name = names.qualified(name, project)
     known = _find(client, name)
     if known is not None and not known.version:
         raise AlreadyExists(f"schedule {name} exists, and is not a deployed job; delete it, or rename the function")
@@ -42,19 +45,17 @@ def deploy(client: Client, function: object, project: str, dry_run: bool) -> Dep
         raise AlreadyExists(
             f"{name} is deployed from {known.function}; rename {function}, or run `tiflow schedule delete {name}`"
         )
-    project = project or job._options.get("project") or client.project or (known.project if known else "")
-    if known is not None and project != known.project:
-        raise InvalidArgument(
-            f"project = {project}: must be {known.project}, as before; to move {name}, delete its schedule first"
-        )
-    upload, token = client._new_upload(project or DEFAULT_PROJECT, dry_run=dry_run), ids.new_uid(client._rng)
+    upload = client._new_upload(project or client.project or DEFAULT_PROJECT, dry_run=dry_run)
+    token = ids.new_uid(client._rng)
     with shipping.shipped(submission.spec_of(client, job, Arguments(), upload), upload, name) as spec:
         if known is None:
             request: api.Request[ScheduleInfo] = api.CreateSchedule(name, spec, token=token, **settings)
         else:  # an update leaves a paused schedule paused
             request = api.UpdateSchedule(name, token, spec, **settings)
         schedule = client._masters.call(replace(request, dry_run=dry_run))
-    return Deployment(name, schedule.version, known.version if known else "", _older(client, schedule), schedule)
+    return Deployment(
+        schedule.name, schedule.version, known.version if known else "", _older(client, schedule), schedule
+    )
 
 
 def _check_needs_no_arguments(job: Job[..., Any], cron: str) -> None:
@@ -80,7 +81,7 @@ def _older(client: Client, schedule: ScheduleInfo) -> dict[str, int]:
         state=[state for state in STATES if state not in ENDED],
         project=schedule.project,
         type="durable",
-        labels={"function": schedule.name},
+        labels={"function": names.bare(schedule.name)},
     )
     versions = (job.labels.get("version", "") for job in active)
     return dict(Counter(version for version in versions if version != schedule.version))

@@ -17,6 +17,7 @@ from tiflow.exec.guardian.protocol import (
     Exited,
 )
 from tiflow.exec.run.output_files import OutputCollector
+from tiflow.spec import names
 from tiflow.spec.failures import cut
 from tiflow.spec.notifications import event_variables
 
@@ -141,7 +142,8 @@ def identity_variables(run: Run) -> dict[str, str]:
     """Return the variables that `env` of a job cannot replace, because it may be the environment of another task."""
     assignment = run.assignment
     return {
-        "TIFLOW_JOB_ID": assignment.job_id,
+        "TIFLOW_JOB_ID": names.bare(assignment.job_id),
+        "TIFLOW_PROJECT": names.project_in(assignment.job_id),
         "TIFLOW_JOB_UID": str(assignment.job_uid),
         "TIFLOW_GROUP": assignment.group,
         "TIFLOW_INDEX": str(run.start),

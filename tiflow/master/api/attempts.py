@@ -28,6 +28,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
 from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.spec.names import shown
 from tiflow.spec.views import MemberReply, TaskInfo
 from tiflow.web.members import ask_member, route_to_member
 
@@ -107,7 +108,7 @@ class AttemptService:
         try:
             reply = await ask_member(self._channels, route_to_member(state, job.id, path, message), message)
         except Unavailable as error:  # which would mean to the client that no master answers
-            raise FailedPrecondition(f"{error}; see `tiflow job get {job.id}`") from None
+            raise FailedPrecondition(f"{error}; see `tiflow job get {shown(job.id)}`") from None
         return MemberReply(reply.status or 200, reply.body)
 
     async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
 from tiflow.framework.port import MASTER
 from tiflow.master.context import ID_CHARS_MAX, Context
-from tiflow.master.views.schedules import find_schedule
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import REPLIES
@@ -22,40 +21,32 @@ from tiflow.sched.state.model import Job, group_spec
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right
-from tiflow.spec.cron import schedule_of
-from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec
+from tiflow.spec import names
+from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP
 
 
-async def check_projects(
-    context: Context, principal: Principal, right: Right, request: Any, share: float
-) -> tuple[Any, int]:
-    """Check the request of a caller that is limited to some projects. Raises TiflowError.
+async def check_projects(context: Context, principal: Principal, right: Right, request: Any, share: float) -> None:
+    """Check the request of a caller that is limited to some projects, after `naming.with_keys`. Raises TiflowError.
 
-    Returns:
-        The request with the caller's default project, and the uid of its job (0: it has none).
+    A key has its project, so the refusal does not depend on whether another project has that job or schedule.
     """
-    uid, project = 0, ""
-    if right.job or right.uid:
-        id, uid = field(request, right.job, ""), field(request, right.uid, 0)
-        job = (context.state.job_of(uid) if uid else context.state.jobs.get(id)) or await find_job(context, id, uid)
-        uid, project = job.uid, job.spec.project
-        if project not in principal.projects:
-            principal.check_sees(project, f"job {id or uid}")
-    if right.schedule:
-        state, name = await context.read(), field(request, right.schedule, "")
-        if name in state.schedules or not right.spec:
-            project = find_schedule(state, name).spec.project
-            principal.check_sees(project, f"schedule {name}")
-    if right.spec:
-        request = replace(request, **{right.spec: _in_own_project(principal, getattr(request, right.spec))})
-        project = getattr(request, right.spec).project
-    if right.project:
-        request = replace(request, project=_own_project(principal, request.project))
+    id, uid, project = field(request, right.job, ""), field(request, right.uid, 0), ""
+    if id:
+        project = names.project_in(id)
+        principal.check_sees(project, f"job {id[:ID_CHARS_MAX]}")
+    if uid or (right.uid and not id):
+        project = (context.state.job_of(uid) or await find_job(context, id, uid)).spec.project
+        principal.check_sees(project, f"job {id[:ID_CHARS_MAX] or uid}")
+    if name := field(request, right.schedule, ""):
+        project = names.project_in(name)
+        principal.check_sees(project, f"schedule {name[:ID_CHARS_MAX]}")
+    if right.spec or right.project:
+        project = request.spec.project if right.spec else field(request, right.project, "")
+        principal.check_sees(project, f"project = {project[:128]}")
     only_reads = right.unarchives and hasattr(request, "holder") and not request.holder.attempt
-    unarchives = right.unarchives and uid not in context.state.job_ids and not only_reads
+    unarchives = right.unarchives and id not in context.state.jobs and not only_reads
     if right.submits or right.adds or unarchives:
         check_new(context.state, principal, request, project, share, is_job=right.submits or unarchives)
-    return request, uid
 
 
 def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any:
@@ -93,9 +84,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
         return "data", request.project
     name: str = getattr(request, "name", "")
     if right.schedule:
-        return name, getattr(
-            getattr(request if right.spec else state.schedules.get(name), "spec", None), "project", ""
-        )
+        return name, names.project_in(name)
     if type(request) is api.CreateToken:
         return f"{request.id} for {name} as {request.role}", ",".join(request.projects)
     return name or getattr(request, "id", "") or getattr(request, "host", ""), name.rpartition("/")[
@@ -105,7 +94,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
 
 def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
     job = state.job_of(uid) if uid else state.jobs.get(id)
-    return (job.id, job.spec.project) if job else (id or f"uid {uid}", "")
+    return (job.id, job.spec.project) if job else (id or f"uid {uid}", names.project_in(id, ""))
 
 
 def _relayed_uid(request: api.ReadExecutor) -> int:
@@ -192,37 +181,30 @@ _getter = cache(attrgetter)
 
 
 def check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
-    """Refuse work that would take what other projects need: the id of their next run, or room in the masters."""
-    id = request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", "")
-    if schedule := state.schedules.get(schedule_of(id[:ID_CHARS_MAX])):
-        principal.check_sees(schedule.spec.project, f"id = {id[:ID_CHARS_MAX]} (reserved for runs of a schedule)")
+    """Refuse work that would take what other projects need: room in the masters."""
     is_schedule = type(request) is api.CreateSchedule and request.name not in state.schedules
     try:
         check_share(state, project, share, is_job=is_job, is_schedule=is_schedule)
     except ResourceExhausted:
-        if not _is_repeated(state, request):
+        if not _is_repeated(state, request, project):
             raise
 
 
-def _is_repeated(state: State, request: Any) -> bool:
+def _is_repeated(state: State, request: Any, project: str) -> bool:
     """Whether the request has taken effect before, so that a refusal would be wrong."""
     if type(request) is api.AddGroup:
         return (job := state.job_of(request.uid)) is not None and request.number <= job.added
-    client, number = parse_token(getattr(request, "token", ""))
+    client, number = parse_token(getattr(request, "token", ""), names.key_of(project, ""))
     if (known := state.submissions.get(client)) is None or known.number != number:
         return False
     return bool(known.id == (request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", known.id)))
 
 
-def _in_own_project(principal: Principal, spec: JobSpec) -> JobSpec:
-    project = _own_project(principal, spec.project)
-    return spec if project == spec.project else replace(spec, project=project)
-
-
-def _own_project(principal: Principal, project: str) -> str:
-    if project == DEFAULT_PROJECT and not principal.sees(DEFAULT_PROJECT):
-        if len(principal.projects) > 1:
-            raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
-        return principal.projects[0]
-    principal.check_sees(project, f"project = {project[:128]}")
-    return project
+def own_project(principal: Principal, project: str) -> str:
+    """Return the project of a new job or of data, for which `default` means that none was named. Raises
+    InvalidArgument."""
+    if project != DEFAULT_PROJECT:
+        return project
+    if not principal.default_project:
+        raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
+    return principal.default_project

@@ -47,6 +47,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
 from tiflow.security.principal import Caller
+from tiflow.spec import names
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import StepPage
@@ -178,7 +179,9 @@ class JobService:
             explanations=tuple(explanations),
             members=tuple(members),
             data_bytes=data_bytes(job, groups),
-            spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
+            spec=shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
+            if request.with_spec
+            else None,
             follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
             parent=await self._parent_id(job),
         )
@@ -251,19 +254,19 @@ class JobService:
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         return await self._order(CancelJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         return await self._order(PauseJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         job = (await self._context.find(await self._context.read(), request.id, uid))[1]
         if job.retry_token != request.token:
             self._context.leader.blobs.check_stored(job)
@@ -287,9 +290,9 @@ class JobService:
                     await archive.unarchive(step.child_id, step.child_uid)
                 uids.append(step.child_uid)
 
-    async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
-        """Return the uid to which a command is limited; 0: none. Raises NotFound and PermissionDenied for `uid`."""
-        return (await self._context.find(await self._context.read(), job_id, uid))[1].uid if uid else caller.job_uid
+    async def _uid(self, job_id: str, uid: int) -> int:
+        """Return the uid to which a command is limited; 0: none. Raises NotFound for `uid`."""
+        return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
 
     async def run_again(self, command: RetryTasks) -> JobInfo:
         """Apply the command, and return the job."""
@@ -322,7 +325,7 @@ class JobService:
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete one job, wherever it is. An older job with the same id, which has expired, stays."""
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         leader, archive = self._context.leader, self._context.archive
         assert archive is not None, "a leader has an archive"
         revision = self._context.state.revision
@@ -356,7 +359,7 @@ class JobService:
     # ---- durable jobs
 
     async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
-        leader, uid = self._context.leader, request.uid or caller.job_uid
+        leader, uid = self._context.leader, request.uid
         try:
             await self._proposer.propose(SendSignal(request.id, uid, request.token, request.name, request.data))
         except NotFound:
@@ -381,7 +384,6 @@ class JobService:
 
     async def start_job(self, request: api.StartJob, caller: Caller) -> JobInfo:
         spec = find_schedule(await self._context.read(), request.name).spec
-        caller.principal.check_sees(spec.project, f"schedule {request.name}")  # it may be another one by now
         if not spec.durable:
             raise FailedPrecondition(
                 f"{request.name} is not a function of @tiflow.job; use `tiflow schedule trigger`"

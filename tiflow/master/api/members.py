@@ -24,6 +24,7 @@ from tiflow.sched.state.commands import AskOnce, RetryTasks, StartWorkers, StopW
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
 from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP, TASKS_PER_JOB_MAX
+from tiflow.spec.names import shown
 from tiflow.spec.update import changed_keys, check_same_type, master_of
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import Checkpoint, JobChange, JobInfo
@@ -55,7 +56,8 @@ class MemberService:
         state, job = await self._context.find(self._context.state, request.id)
         if not job.spec.framework:
             raise FailedPrecondition(
-                f"job {job.id} has no job master to restart; `tiflow job retry {job.id}` runs its failed tasks again"
+                f"job {job.id} has no job master to restart; `tiflow job retry {shown(job.id)}` runs its failed "
+                "tasks again"
             )
         if request.token in (job.token, job.retry_token):  # a repeated request
             return await self._jobs.submitted_info(job)
@@ -93,7 +95,7 @@ class MemberService:
         if not old.ended_at_ms:
             raise FailedPrecondition(
                 f"job {old.id} is {job_state(state, old)}, so both jobs would do the same work; cancel it and wait "
-                f"for its end, or change it with `tiflow job update {old.id} FILE`"
+                f"for its end, or change it with `tiflow job update {shown(old.id)} FILE`"
             )
         async with self._continuing:
             await self._check_not_continued(old)

@@ -7,6 +7,7 @@ import grpc
 from msgspec.structs import asdict
 
 from tiflow.master.api.masters import MasterService
+from tiflow.master.api.naming import with_names
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.context import Context, reads_stale
@@ -29,7 +30,10 @@ class StatusService:
         # at the same time, because both wait for masters that hang
         masters, of_leader = await asyncio.gather(self._masters.ask_masters(), self._ask_leader(caller))
         reads_stale.set(True)
-        overview = of_leader or await self._overview.get_overview(api.GetOverview(), caller)
+        overview = of_leader
+        if overview is None:
+            overview = await self._overview.get_overview(api.GetOverview(), caller)
+            overview = with_names(overview, caller.current_project)  # the leader has done this for its own answer
         is_stale = of_leader is None and not self._raft.is_leader
         return ClusterOverview(
             **asdict(overview),

@@ -27,6 +27,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import ArchivedJob, Job, job_state
 from tiflow.spec.model import Millis
+from tiflow.spec.names import shown
 from tiflow.spec.views import EventPage, JobEvent
 
 PRUNE_INTERVAL_S = 1.0
@@ -227,7 +228,7 @@ class Archive:
             return
         found = await self.job(job_id, uid)
         if found is not None and found.jobs[job_id].expired:
-            raise has_expired(job_id, f"it cannot be changed; `tiflow job clone {job_id}` runs it again")
+            raise has_expired(job_id, f"it cannot be changed; `tiflow job clone {shown(job_id)}` runs it again")
 
     async def _unarchive(self, job_id: str, uid: int, then: AnyCommand | None) -> bool:
         job = self._machine.state.jobs.get(job_id)

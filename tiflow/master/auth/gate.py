@@ -16,6 +16,7 @@ from tiflow.rpc.server import (
     AUTHORIZATION,
     FORWARDED,
     ON_BEHALF,
+    PROJECT,
     RENEWS,
     STALE,
     USER,
@@ -27,6 +28,7 @@ from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
 from tiflow.security.principal import EXECUTOR, MASTER, RENEWAL, STRANGER, UNVERIFIED, Caller, Principal
 from tiflow.security.tls import Tls
+from tiflow.spec.rules import check_id
 
 REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller receives the reason
 
@@ -59,7 +61,9 @@ class GrpcGate:
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
         left_s = context.time_remaining()
         timeout_s = inf if left_s is None else max(0.0, left_s - REASON_S)
-        return Caller(principal, peer, timeout_s, forwarded, accepts_stale=STALE in metadata)
+        if project := metadata.get(PROJECT, ""):
+            check_id(PROJECT, project)
+        return Caller(principal, peer, timeout_s, forwarded, project, accepts_stale=STALE in metadata)
 
     async def _identify(
         self, method: str, context: Any, metadata: dict[str, Any], peer: str

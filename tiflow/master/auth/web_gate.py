@@ -1,6 +1,5 @@
 """The gate of a master's HTTP ports: each request gets a `Caller` here, before its body is read."""
 
-from collections.abc import Callable
 from functools import partial
 
 from starlette.datastructures import Headers
@@ -12,10 +11,10 @@ from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.master.auth.authentication import EndedToken
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import RateLimits
-from tiflow.sched.state.commit import State
 from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
+from tiflow.spec import names
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
 from tiflow.web.server import ABORT_AFTER, CERTIFICATE
@@ -23,10 +22,9 @@ from tiflow.web.session import take_token
 
 
 class WebGate:
-    def __init__(self, gate: GrpcGate, limits: RateLimits, state: Callable[[], State]) -> None:
+    def __init__(self, gate: GrpcGate, limits: RateLimits) -> None:
         self._connections, self._authenticator, self._audit = gate.connections, gate.authenticator, gate.audit
         self._limits = limits
-        self._state = state
 
     async def serve(self, pattern: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the route with this pattern, if the table of rights allows it."""
@@ -58,10 +56,11 @@ class WebGate:
                     await turn
                 leave = partial(allowance.leave, size_bytes)
                 self._authenticator.check(principal)
-            # the route reads the same state, because nothing waits in between
-            if right.job and (job := self._state().jobs.get(scope["path_params"][right.job])):
-                about = job.id, job.spec.project
-                principal.check_sees(job.spec.project, f"job {job.id}")
+            if right.job:
+                key = names.resolve(scope["path_params"][right.job], principal.default_project)
+                scope["path_params"][right.job] = key
+                about = key, names.project_in(key)
+                principal.check_sees(names.project_in(key), f"job {key[:260]}")
             async with self._authenticator.while_valid(principal):
                 is_audited = right.is_audited
                 await app(scope, receive, send_and_note)

@@ -8,6 +8,7 @@ from time import perf_counter
 from typing import Any, TypeAlias
 
 from msgspec import json
+from msgspec.structs import replace
 
 from tiflow.daemon.pacing import SLICE_S, SharedTurns
 from tiflow.master.events.changes import WHOLE, Changes
@@ -15,7 +16,9 @@ from tiflow.master.views.jobs import executor_info, executor_state, job_info
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.grid import chunks_of, grid
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import CHUNK_TASKS, Job
+from tiflow.sched.state.model import CHUNK_TASKS
+from tiflow.security.principal import Principal
+from tiflow.spec import names
 from tiflow.web.engine import executor_view, job_view
 
 BEHIND_BYTES_MAX = 256 << 10
@@ -26,8 +29,6 @@ TOO_FAR_BEHIND = f"more than {BEHIND_BYTES_MAX >> 10} KiB have changed"
 
 #: revision (negative: of a deletion), kind, id of the job or uid of the executor, group, chunk
 _Key: TypeAlias = tuple[int, str, str, str, int]
-#: project and JSON of an event. The project is None if the event is not about a job, and "" if the job was deleted
-_Event: TypeAlias = tuple[str | None, bytes]
 _Archived: TypeAlias = dict[tuple[str, int], State]  #: jobs that were read from the archive, by id and revision
 
 
@@ -48,12 +49,12 @@ class ChangeReader:
         self._archived = archived
         self._reading_archive = asyncio.Lock()
         self._turns = SharedTurns()
-        self._cache: dict[_Key, _Event] = {}
+        self._cache: dict[tuple[_Key, str], bytes] = {}  #: JSON, by event and current project
         self._cache_bytes = 0
 
-    async def read(self, topics: frozenset[str], after: int, projects: tuple[str, ...]) -> tuple[int, list[bytes]]:
-        """Return the current revision, and the events of `projects` that lead there; (): of all. Raises Reset, and
-        errors of the archive."""
+    async def read(self, topics: frozenset[str], after: int, principal: Principal) -> tuple[int, list[bytes]]:
+        """Return the current revision, and the events that lead there, of the projects that the principal sees.
+        Raises Reset, and errors of the archive."""
         archived: _Archived = {}
         # A long pass pauses, and the state may change. The next one finds most events in the cache.
         for _ in range(PASSES_MAX):
@@ -62,7 +63,8 @@ class ChangeReader:
                 raise Reset(f"this master knows only the changes after revision {self.changes.known_after}")
             revision = self._machine.state.revision
             try:
-                events = await self._events(await self._keys(topics, after, archived), archived, after, projects)
+                keys = await self._keys(topics, after, archived, principal)
+                events = await self._events(keys, archived, principal.default_project)
             except _NotInArchive:
                 if revision == self._machine.state.revision:
                     raise
@@ -71,10 +73,15 @@ class ChangeReader:
                 return revision, events
         raise Reset("the state changes faster than it can be sent")
 
-    async def _keys(self, topics: frozenset[str], after: int, archived: _Archived) -> list[_Key]:
+    async def _keys(
+        self, topics: frozenset[str], after: int, archived: _Archived, principal: Principal
+    ) -> list[_Key]:
         keys: list[_Key] = []
         for topic in topics:
             kind, _, name = topic.partition(":")
+            name = names.resolve(name, principal.default_project)
+            if name and not principal.sees(names.project_in(name)):
+                continue
             if kind == "grid":
                 keys += await self._grid_keys(name, after, archived)
             elif kind == "revision":
@@ -88,7 +95,7 @@ class ChangeReader:
                 keys.append((revision, "jobs", name, "", 0))
             if len(keys) > EVENTS_MAX:
                 raise Reset(TOO_FAR_BEHIND)
-        return sorted(keys)
+        return sorted(key for key in keys if key[1] != "jobs" or principal.sees(names.project_in(key[2])))
 
     async def _grid_keys(self, path: str, after: int, archived: _Archived) -> list[_Key]:
         id, _, name = path.partition("/")
@@ -102,32 +109,18 @@ class ChangeReader:
         changed = numbers if whole > after else chunks
         return [(max(whole, chunks.get(number, 0)), "grid", id, name, number) for number in changed]
 
-    async def _events(
-        self, keys: list[_Key], archived: _Archived, after: int, projects: tuple[str, ...]
-    ) -> list[bytes]:
+    async def _events(self, keys: list[_Key], archived: _Archived, current: str) -> list[bytes]:
         events, size, until_s = [], 0, perf_counter() + 2 * SLICE_S
         for key in keys:
-            if key not in self._cache and perf_counter() > until_s:
+            if (key, current) not in self._cache and perf_counter() > until_s:
                 await self._turns.wait()
                 until_s = perf_counter() + 2 * SLICE_S
-            project, event = self._cache.get(key) or await self._encode(key, archived)
-            is_shown = not projects or project is None or project in projects
-            events.append(event if is_shown else self._deletion(key, after, projects))
+            events.append(self._cache.get((key, current)) or await self._encode(key, archived, current))
             if (size := size + len(events[-1])) > BEHIND_BYTES_MAX:
                 raise Reset(TOO_FAR_BEHIND)
         return [event for event in events if event != b"null"]
 
-    def _deletion(self, key: _Key, after: int, projects: tuple[str, ...]) -> bytes:
-        """Return the event for a job that is not in `projects`. One with the same id may have been there before."""
-        _, _, id, _, _ = key
-        owners = self.changes.deleted_from(after, id)
-        if owners.intersection(projects):
-            return json.encode(_event(self._machine.state, key, None))
-        if "" in owners:
-            raise Reset("an archived job was deleted, and this master does not know its project")
-        return b"null"
-
-    async def _encode(self, key: _Key, archived: _Archived) -> _Event:
+    async def _encode(self, key: _Key, archived: _Archived, current: str) -> bytes:
         revision, kind, id, _, _ = key
         state = self._machine.state
         if kind in ("jobs", "grid") and revision > 0 and id not in state.jobs:
@@ -135,17 +128,13 @@ class ChangeReader:
                 state = await self._state_of(id, archived)
             else:
                 async with self._reading_archive:  # only the first subscriber reads it
-                    if key in self._cache:
-                        return self._cache[key]
+                    if (key, current) in self._cache:
+                        return self._cache[key, current]
                     state = await self._state_of(id, {})
         if self._cache_bytes > CACHE_BYTES_MAX:
             self._cache, self._cache_bytes = {}, 0
-        job = state.jobs.get(id)
-        project = None
-        if kind in ("jobs", "grid"):
-            project = job.spec.project if job else ""
-        event = self._cache[key] = project, json.encode(_event(state, key, job))
-        self._cache_bytes += len(event[1]) + 350  # with its key
+        event = self._cache[key, current] = json.encode(_event(state, key, current))
+        self._cache_bytes += len(event) + 350  # with its key
         return event
 
     async def _state_of(self, job_id: str, archived: _Archived) -> State:
@@ -157,18 +146,20 @@ class ChangeReader:
         return archived.setdefault(key, state)
 
 
-def _event(state: State, key: _Key, job: Job | None) -> dict[str, Any] | None:
+def _event(state: State, key: _Key, current: str) -> dict[str, Any] | None:
     revision, kind, id, name, chunk = key
     if kind == "revision":
         return {kind: revision}
     executor = state.executors.get(id)
+    job, shown_id = state.jobs.get(id), names.shown(id, current)
     if kind == "jobs":
-        return {"job": job_view(job_info(state, job))} if job else {"deleted_job": id}
+        return {"job": job_view(replace(job_info(state, job), id=shown_id))} if job else {"deleted_job": shown_id}
     if kind == "grid":
         group = state.groups.get((job.uid, name)) if job else None
         cells = gzip.compress(next(grid(state, group, range(chunk, chunk + 1))) if group else b"", 1, mtime=0)
         total = group.count if group else 0
-        return {"grid": {"job": id, "group": name, "total": total, "start": chunk * CHUNK_TASKS, "cells": cells}}
+        start = chunk * CHUNK_TASKS
+        return {"grid": {"job": shown_id, "group": name, "total": total, "start": start, "cells": cells}}
     if executor is None:
         return {"deleted_executor": id} if kind == "executors" else None
     if kind == "loads":

@@ -8,9 +8,8 @@ from msgspec import Struct
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.grid import chunks_of
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import CHUNK_TASKS, ArchivedJob
+from tiflow.sched.state.model import CHUNK_TASKS
 from tiflow.sched.state.tables import GroupKey
-from tiflow.spec.cron import schedule_of
 
 CHANGES_MAX, KEPT_S = 100_000, 900.0
 PERIOD_CHANGES, PERIOD_S = 5_000, 30.0
@@ -27,7 +26,6 @@ class _Period(Struct):
     executors: dict[str, int] = {}  #: by uid, the newest last
     loads: dict[str, int] = {}  #: the same for the number of their tasks
     grids: dict[GroupKey, dict[int, int]] = {}  #: by chunk; for a small group, `mod_revision` counts too
-    deletions: dict[str, dict[str, int]] = {}  #: by id and project of the job; "": the project is not known
 
 
 class Changes:
@@ -60,11 +58,6 @@ class Changes:
         revision = next((period.jobs[job_id] for period in self._since(after) if job_id in period.jobs), 0)
         return revision if abs(revision) > after else 0
 
-    def deleted_from(self, after: int, job_id: str) -> set[str]:
-        """Return the projects from which a job with this id was deleted."""
-        found = (period.deletions.get(job_id, {}) for period in self._since(after))
-        return {project for revisions in found for project, revision in revisions.items() if revision > after}
-
     def of_grid(self, after: int, key: GroupKey) -> dict[int, int]:
         chunks: dict[int, int] = {}
         for period in reversed(list(self._since(after))):
@@ -75,7 +68,7 @@ class Changes:
         """Forget old changes. Call this about once a second."""
         periods, newest = self._periods, self._periods[0]
         tables: list[Sized] = [newest.jobs, newest.executors, newest.loads, newest.grids, *newest.grids.values()]
-        newest.size = sum(map(len, tables)) + len(newest.deletions)
+        newest.size = sum(map(len, tables))
         if newest.size >= PERIOD_CHANGES or now_s - newest.began_s >= PERIOD_S:
             periods.appendleft(_Period(self._machine.state.revision, now_s))
         while len(periods) > 1 and (
@@ -138,17 +131,9 @@ def _note_large_groups(period: _Period, draft: Draft, revision: int) -> None:
 def _note_removals(period: _Period, draft: Draft, revision: int) -> None:
     for key in draft.dropped:
         period.grids[key] = {WHOLE: revision}
-    projects = {job.id: _project_of(draft, job) for job in draft.deleted_archived}
-    for job_id, project in (projects | {job.id: job.spec.project for job in draft.deleted_jobs}).items():
+    for job_id in [job.id for job in draft.deleted_archived] + [job.id for job in draft.deleted_jobs]:
         period.jobs.pop(job_id, 0)
         period.jobs[job_id] = -revision
-        period.deletions.setdefault(job_id, {})[project] = revision
-
-
-def _project_of(draft: Draft, job: ArchivedJob) -> str:
-    """The state knows it only for the runs of schedules, which are most of the deleted jobs."""
-    schedule = draft.state.schedules.get(schedule_of(job.id))
-    return schedule.spec.project if schedule and job.uid in schedule.runs else ""
 
 
 def _note_executors(period: _Period, draft: Draft, revision: int) -> None:

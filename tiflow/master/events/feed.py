@@ -11,6 +11,7 @@ from tiflow.errors import TiflowError
 from tiflow.master.events.change_reader import ChangeReader, Reset
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commit import State
+from tiflow.security.principal import Principal
 
 TICK_S, POLL_S = 0.25, 0.025
 QUIET_S = 0.5  #: time between ticks while nothing is committed
@@ -51,9 +52,9 @@ class Feed:
             await asyncio.sleep(1)
 
     async def subscribe(
-        self, topics: frozenset[str], after: int | None, projects: tuple[str, ...]
+        self, topics: frozenset[str], after: int | None, principal: Principal
     ) -> AsyncGenerator[bytes, None]:
-        """Yield a part per tick in which there is something to say. `after` None: from now on. `projects` (): all."""
+        """Yield a part per tick in which there is something to say. `after` None: from now on."""
         cursor = self._machine.state.revision if after is None else after
         snapshots, told, comment_s, plausible_s = self.changes.snapshots, None, 0.0, monotonic()
         self.subscribers += 1
@@ -70,7 +71,7 @@ class Feed:
                 elif now_s - plausible_s > CATCH_UP_S:
                     cursor, part = self._reset(f"this master has not reached revision {cursor}")
                 elif cursor < self._machine.state.revision:
-                    cursor, part = await self._message(topics, cursor, projects)
+                    cursor, part = await self._message(topics, cursor, principal)
                 if now_s >= comment_s:  # with the id, so that the cursor of a quiet topic does not become too old
                     part, told, comment_s = part + b": alive\nid: %d\n\n" % cursor, None, now_s + COMMENT_S
                 if told != (status.leader, status.unhealthy):
@@ -82,10 +83,10 @@ class Feed:
         finally:
             self.subscribers -= 1
 
-    async def _message(self, topics: frozenset[str], after: int, projects: tuple[str, ...]) -> tuple[int, bytes]:
+    async def _message(self, topics: frozenset[str], after: int, principal: Principal) -> tuple[int, bytes]:
         try:
             async with asyncio.timeout(READ_S_MAX):
-                revision, events = await self._reader.read(topics, after, projects)
+                revision, events = await self._reader.read(topics, after, principal)
         except (Reset, TiflowError, TimeoutError) as error:
             return self._reset(str(error) or f"the changes could not be read within {READ_S_MAX:.0f} s")
         return revision, b"event: changes\nid: %d\ndata: [%b]\n\n" % (revision, b",".join(events)) if events else b""

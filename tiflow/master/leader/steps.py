@@ -20,6 +20,7 @@ from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.model import Placement
 from tiflow.sched.state.step_table import JobSteps, size_of
+from tiflow.spec import names
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.decoders import decoder
@@ -96,10 +97,12 @@ class StepRequests:
 
     def _command(self, placement: Placement, index: int, request: StepRequest) -> RecordSteps:
         state, group, child = self._machine.state, request.group, request.child
+        project = state.jobs[placement.job_id].spec.project
+        if child is not None:
+            child = replace(child, id=names.new_key("id", child.id, project))
         if (group or child) and request.begin and request.begin[0].number not in state.steps.of(placement.uid).steps:
-            project = state.jobs[placement.job_id].spec.project
             check_share_without_caller(state, project, self._project_share, is_job=child is not None)
-            if child is not None and schedule_of(child.id[:NAME_CHARS_MAX]) in state.schedules:
+            if child is not None and schedule_of(child.id[: 3 * NAME_CHARS_MAX]) in state.schedules:
                 raise InvalidArgument(f"id = {child.id}: is reserved for the runs of a schedule; use another")
         return RecordSteps(
             placement.id,

@@ -31,10 +31,11 @@ from tiflow.master.api.authorization import (
     with_allowed_waiter,
 )
 from tiflow.master.api.handlers import Handler
+from tiflow.master.api.naming import with_keys, with_names
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
-from tiflow.master.context import Context, current_principal, reads_stale
+from tiflow.master.context import Context, reads_stale
 from tiflow.master.events.feed import Feed
 from tiflow.rpc.api import (
     STALE_READS,
@@ -58,6 +59,7 @@ from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
+from tiflow.spec import names
 from tiflow.spec.counting import has_more_values
 from tiflow.web.route import Subscribe
 
@@ -110,7 +112,7 @@ class RequestRouter:
         """Check what is known before the request is decoded, and wait for the turn of its caller."""
         principal = caller.principal
         current_caller.set(principal.name)
-        current_principal.set(principal)
+        names.current_project.set(caller.current_project)
         if caller.accepts_stale:
             reads_stale.set(kind in STALE_READS)
         try:
@@ -133,13 +135,14 @@ class RequestRouter:
 
     async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         self._check_leader(kind)
-        request = await _decode(kind, data)
+        request = with_keys(await _decode(kind, data), caller)
         if isinstance(request, (CreateSchedule, UpdateSchedule, PauseSchedule, ResumeSchedule, DeleteSchedule)):
-            # the name must not pass to another project between the check and the command, and an update must not
-            # undo a change that was made after it has read the schedule
+            # an update must not undo a change that was made after it has read the schedule
             async with self._schedules.setdefault(request.name, asyncio.Lock()):
-                return encode(await self._handle(request, caller))
-        return encode(await self._handle(request, caller))
+                reply = await self._handle(request, caller)
+        else:
+            reply = await self._handle(request, caller)
+        return encode(with_names(reply, caller.current_project))
 
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
@@ -150,12 +153,7 @@ class RequestRouter:
             if type(request) is ReadExecutor:
                 await check_relayed(self._context, principal, request)
             elif principal.projects:
-                request, uid = await check_projects(
-                    self._context, principal, right, request, self.limits.project_share
-                )
-                caller = replace(caller, job_uid=uid)
-                if right.spec and about:  # it may have got the default project of the caller
-                    about = subject_of(self._context.state, right, request)
+                await check_projects(self._context, principal, right, request, self.limits.project_share)
             elif principal.kind == EXECUTOR and right.uid:
                 check_placed(self._context.state, principal, request)
             reply = self._handlers[kind](with_allowed_waiter(self._context.state, principal, request), caller)
@@ -190,9 +188,9 @@ class RequestRouter:
             nonlocal parts
             if parts is None:
                 self._check_leader(kind)
-                parts = await self._handle(await _decode(kind, data), caller)
+                parts = await self._handle(with_keys(await _decode(kind, data), caller), caller)
             part = await anext(parts, None)
-            return None if part is None else encode(part)
+            return None if part is None else encode(with_names(part, caller.current_project))
 
         try:
             while (answer := await _guarded(kind, work)) is not None:

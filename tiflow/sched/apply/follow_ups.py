@@ -12,6 +12,7 @@ from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
+from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
 
 NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id fits behind it
@@ -57,7 +58,7 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause) -> 
         return FollowUp(cause.state, refusal=f"project {project} was deleted")
     if len(state.jobs) >= 2 * limits.jobs_max or state.spec_bytes >= 2 * limits.specs_bytes_max:
         return FollowUp(cause.state, refusal="the masters have no room for more jobs")
-    name = (cause.job_id or cause.schedule)[:NAME_CHARS_MAX]
+    name = names.key_of(project, names.bare(cause.job_id or cause.schedule)[:NAME_CHARS_MAX])
     prefix = f"{name}.on-{'success' if cause.state == JobState.FINISHED else 'failure'}-"
     uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:

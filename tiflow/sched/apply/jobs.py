@@ -56,7 +56,7 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
     job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
-    client, number = parse_token(token)
+    client, number = parse_token(token, job.id)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
 

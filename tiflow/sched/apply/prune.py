@@ -135,7 +135,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
 
 def _restore_submission(draft: Draft, token: str, job_id: str, uid: int) -> None:
     """Remember a submission to the lost cluster, so that its job does not run again if the client repeats it."""
-    client, number = parse_token(token)
+    client, number = parse_token(token, job_id)
     known = draft.submissions.get(client) or draft.state.submissions.get(client)
     if known is None or known.number <= number:
         draft.submissions[client] = Submission(client, number, job_id, uid, draft.state.now_ms)

@@ -11,15 +11,18 @@ import re
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.state.model import Submission
 from tiflow.sched.state.tables import Tables
+from tiflow.spec import names
 from tiflow.spec.model import Millis
 
 _NUMBERED = re.compile(r"([0-9a-f]{32})#([0-9]{1,15})")  #: see `ids.submission_token`
 
 
-def parse_token(token: str) -> tuple[str, int]:
-    """Return the client and the sequence number."""
+def parse_token(token: str, job_id: str) -> tuple[str, int]:
+    """Return the client and the sequence number. A client belongs to the project of the job, so that one project
+    cannot make the submissions of another look repeated or outdated."""
     found = _NUMBERED.fullmatch(token)
-    return (found[1], int(found[2])) if found else (token, 0)
+    client, number = (found[1], int(found[2])) if found else (token, 0)
+    return names.key_of(names.project_in(job_id), client), number
 
 
 def repeated(state: Tables, job_id: str, token: str, token_at_ms: Millis, *, any_id: bool) -> Submission | None:
@@ -29,7 +32,7 @@ def repeated(state: Tables, job_id: str, token: str, token_at_ms: Millis, *, any
     Raises:
         FailedPrecondition: There may have been one, which the state no longer has.
     """
-    client, number = parse_token(token)
+    client, number = parse_token(token, job_id)
     known = state.submissions.get(client)
     if known is not None and known.number == number and (any_id or known.id == job_id):
         return known

@@ -41,7 +41,7 @@ from tiflow.spec.model import (
     Millis,
 )
 from tiflow.spec.record import Record, share_defaults
-from tiflow.spec.rules import Between, Id, Length, OneOf
+from tiflow.spec.rules import Between, Id, InProject, Length, OneOf
 from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
@@ -247,7 +247,7 @@ class PutSchedule(Record, frozen=True, tag=15):
     """Create a schedule. Idempotent by `token`, which the client draws once per schedule: the same token returns the
     same schedule, and another token is rejected while the schedule exists."""
 
-    name: Annotated[Id, Length(1, SCHEDULE_NAME_CHARS_MAX)]
+    name: Annotated[str, InProject(SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
     cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a durable job: it never fires
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]

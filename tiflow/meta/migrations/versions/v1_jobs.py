@@ -27,7 +27,7 @@ def upgrade(op: Operations) -> None:
     op.create_table(
         "jobs",
         _key("uid", sa.BigInteger()),
-        _column("id", _name(128)),
+        _column("id", _name(257)),
         _column("state", _name(32)),
         _column("type", _name(32)),
         _column("spec", BYTES),

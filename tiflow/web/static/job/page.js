@@ -1,5 +1,5 @@
 // One job: where is it, why is it slow, and why did it fail?
-import { html } from "../vendor/preact.js";
+import { html, useEffect } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
@@ -13,7 +13,7 @@ import { Summary } from "./summary.js";
 import { Tasks } from "./tasks.js";
 import { Timeline } from "./timeline.js";
 
-const ID = /^[A-Za-z0-9][\w.-]{0,127}$/;
+const ID = /^([A-Za-z0-9][\w.-]{0,127}:)?[A-Za-z0-9][\w.-]{0,127}$/;
 const LIMIT_KEY = /_ms$|_bytes$|^max_|^open_files$|^nice$/;
 
 function Events({ job, query }) {
@@ -123,6 +123,10 @@ export default function Job({ name, query }) {
     patch: (old, changes) => changes.reduce((job, change) => (change.job ? merged(job, change.job) : job), old),
   });
   const job = answer.data;
+  // changes arrive under the id as the masters write it, for example without the current project
+  useEffect(() => {
+    if (job && job.id !== name && name.endsWith(`:${job.id}`)) location.replace(href("jobs", job.id, query));
+  }, [job?.id, name]);
   const content = ID.test(name)
     ? loaded(answer, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
     : html`<${Empty} title="Not found">

@@ -1,0 +1,96 @@
+"""Converts the job ids and schedule names in requests to keys, and those in replies back; see `spec.names`.
+
+A request declares its names in its `Right`. A reply needs a row in `_FIELDS`.
+"""
+
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from tiflow.master.api.authorization import field, own_project
+from tiflow.rpc import api
+from tiflow.security.principal import Caller
+from tiflow.spec import names
+from tiflow.spec.attempts import PlacedTask
+from tiflow.spec.events import ClusterEvent, EventBatch
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.overview import Overview, Problem
+from tiflow.spec.steps import Step, StepPage
+from tiflow.spec.views import FollowUpInfo, JobChange, JobInfo, JobPage, JobUpdate, RunInfo, ScheduleInfo
+
+T = TypeVar("T")
+
+#: the fields that are keys, or that contain keys
+_FIELDS: dict[type, tuple[str, ...]] = {
+    ClusterEvent: ("name",),
+    EventBatch: ("events",),
+    FollowUpInfo: ("id",),
+    JobChange: ("id",),
+    JobInfo: ("id", "parent", "follow_up"),
+    JobPage: ("jobs",),
+    JobUpdate: ("job",),
+    Overview: ("problems",),
+    PlacedTask: ("job_id",),
+    Problem: ("name",),
+    RunInfo: ("id",),
+    ScheduleInfo: ("name", "runs", "follow_up"),
+    Step: ("child_id",),
+    StepPage: ("steps",),
+}
+
+
+def with_keys(request: Any, caller: Caller) -> Any:
+    """Return the request with keys for its names, and with the project of its new job or its data. This checks no
+    rights, and does not read the state. Raises InvalidArgument."""
+    right, current = request.right, caller.current_project
+    if right.project:
+        return _with(request, right.project, own_project(caller.principal, field(request, right.project, "")))
+    if type(request) is api.WatchEvents:
+        return _with(request, "job", names.resolve(request.job, current))
+    if type(request) is api.ListJobs:
+        if len(request.filter.project) == 1:
+            (current,) = request.filter.project
+        return _with(request, "filter.schedule", names.resolve(request.filter.schedule, current))
+    if right.spec:  # all names of the request are in the project of the job
+        path = right.schedule or "spec.id"
+        name, current = field(request, path, ""), request.spec.project
+        if current == DEFAULT_PROJECT:
+            current = names.project_in(name, "") or own_project(caller.principal, current)
+        request = _with(request, "spec.project", current)
+        request = _with(request, path, names.new_key(path.removeprefix("spec."), name, current))
+    if path := right.job or right.schedule:
+        key = names.resolve(field(request, path, ""), current)
+        request = _with(request, path, key)
+        if hasattr(request, "new_id"):
+            request = _with(request, "new_id", names.new_key("id", request.new_id, names.project_in(key)))
+    return request
+
+
+def _with(record: Any, path: str, value: str) -> Any:
+    if field(record, path, "") == value:
+        return record
+    name, _, rest = path.partition(".")
+    changed = _with(getattr(record, name), rest, value) if rest else value
+    return replace(record, **{name: changed})
+
+
+def with_names(reply: T, current: str) -> T:
+    """Return a reply with the names that a caller with this current project uses for its keys."""
+    if current in (DEFAULT_PROJECT, ""):  # a caller without a current project cannot see the default one
+        return reply
+    converted: T = _convert(reply, current)
+    return converted
+
+
+def _convert(value: Any, current: str) -> Any:
+    if isinstance(value, list | tuple) and value and type(value[0]) in _FIELDS:
+        return tuple(_convert(one, current) for one in value)
+    if type(value) not in _FIELDS:
+        return value
+    if isinstance(value, ClusterEvent | Problem) and value.kind not in ("job", "schedule"):
+        return value
+    changes = {}
+    for name in _FIELDS[type(value)]:
+        part = getattr(value, name)
+        changes[name] = names.shown(part, current) if isinstance(part, str) else _convert(part, current)
+    return replace(value, **changes)
