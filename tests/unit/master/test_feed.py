@@ -32,6 +32,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, TaskState
+from tiflow.security.principal import Principal
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.web.engine import job_view
 
@@ -43,6 +44,10 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each tick yields a part, at once."""
     monkeypatch.setattr(feed.Feed, "_next_tick", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(feed, "COMMENT_S", 0)
+
+
+def viewer(*projects: str) -> Principal:
+    return Principal("user", "ada", "viewer", projects)
 
 
 class Master:
@@ -110,7 +115,7 @@ async def follow(log: list[bytes], random: Random) -> None:
     copy, cursor, has_forgotten = {}, 0, set()
     while cursor < max(lists_at):
         master, other = random.sample(masters, 2)
-        stream = master.feed.subscribe(frozenset(topics), cursor, ())
+        stream = master.feed.subscribe(frozenset(topics), cursor, viewer())
         for left in reversed(range(random.randint(2, 8))):
             if other.applied > master.applied and random.random() < 0.05:
                 master.machine.restore(b"".join(other.machine.snapshot()))
@@ -159,7 +164,7 @@ def test_the_copy_of_a_client_equals_the_state_after_each_message(monkeypatch: p
 
 def first_message(master: Master, topic: str, after: int, projects: tuple[str, ...] = ()) -> dict[str, Any]:
     async def read() -> bytes:
-        stream = master.feed.subscribe(frozenset([topic]), after, projects)
+        stream = master.feed.subscribe(frozenset([topic]), after, viewer(*projects))
         await anext(stream)
         return await anext(stream)
 
@@ -210,26 +215,34 @@ def test_a_client_gets_only_the_jobs_and_deletions_of_its_projects():
     for name in ("red", "blue"):
         cluster.apply(SetProject(name))
     group = GroupSpec("g", Command(("true",)), retry=POLICY)
-    for id, project in (("own", "blue"), ("moved", "blue"), ("gone", "red"), ("moved", "red")):
-        cluster.apply(SubmitJob(JobSpec(id, (group,), project=project), id + project, cluster.now_ms))
-        if (id, project) in (("moved", "blue"), ("gone", "red")):
+    for id in ("blue:own", "blue:same", "red:gone", "red:same"):
+        cluster.apply(SubmitJob(JobSpec(id, (group,), project=id.partition(":")[0]), id, cluster.now_ms))
+        if id in ("blue:same", "red:gone"):
             cluster.replies(CancelJob(id), DeleteJob(id))
 
-    own, moved = sorted(first_message(master, "jobs", 0, ("blue",))["data"], key=list, reverse=True)
+    def ids_for(*projects: str) -> list[str]:
+        events = first_message(master, "jobs", 0, projects)["data"]
+        return [one["job"]["id"] if "job" in one else f"-{one['deleted_job']}" for one in events]
 
-    assert (own["job"]["id"], moved) == ("own", {"deleted_job": "moved"})
-    assert first_message(master, "grid:moved/g", 0, ("blue",))["data"][0]["grid"]["total"] == 0
-    assert first_message(master, "grid:gone/g", 0, ("blue",))["data"] is None
+    assert ids_for("blue") == ["own", "-same"]
+    assert ids_for("red") == ["-gone", "same"]
+    assert ids_for() == ids_for("red", "blue") == ["blue:own", "-blue:same", "-red:gone", "red:same"]
+    assert first_message(master, "grid:same/g", 0, ("blue",))["data"][0]["grid"]["total"] == 0
+    assert first_message(master, "grid:same/g", 0, ("red",))["data"][0]["grid"]["total"] == 1
+    for topic in ("grid:gone/g", "grid:red:gone/g", "job:red:same", "grid:red:same/g"):
+        assert first_message(master, topic, 0, ("blue",))["data"] is None
+    assert first_message(master, "job:same", 0)["data"] is None
     cluster.apply(SetFormat(FORMAT))
     after = cluster.state.revision
-    cluster.apply(DeleteArchived(ArchivedJob("archived", 99, "Finished")))
-    assert [first_message(master, "jobs", after, own)["event"] for own in ((), ("blue",))] == ["changes", "reset"]
+    cluster.apply(DeleteArchived(ArchivedJob("red:archived", 99, "Finished")))
+    assert first_message(master, "jobs", after, ("red",))["data"] == [{"deleted_job": "archived"}]
+    assert first_message(master, "jobs", after, ("blue",))["data"] is None
 
 
 def test_other_readers_do_not_wait_behind_all_subscribers():
     async def served_before_a_list() -> int:
         reader = change_reader.ChangeReader(Machine(), Master([])._archived)
-        reads = [asyncio.create_task(reader.read(frozenset(["jobs"]), 0, ())) for _ in range(200)]
+        reads = [asyncio.create_task(reader.read(frozenset(["jobs"]), 0, viewer())) for _ in range(200)]
         await asyncio.sleep(0)
         await next_turn()
         served = sum(read.done() for read in reads)

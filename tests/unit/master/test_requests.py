@@ -135,12 +135,13 @@ async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
     cluster = Cluster()
     cluster.apply(SetProject("other"))
     waiter = Task("c1", submit(cluster).uid, "master", 0, 1)
-    submit(cluster, "awaited", project="other")
+    submit(cluster, "other:awaited", project="other")
 
     async def get_job(request: GetJob, caller: Caller) -> Task | None:
         return request.waiter
 
     api = Mock(_context=cluster, _handlers={GetJob: get_job})
     caller = Caller(Principal("user", "u", role, projects))
+    request = GetJob("other:awaited", waiter=waiter)
 
-    assert await RequestRouter._handle(api, GetJob("awaited", waiter=waiter), caller) == (waiter if is_kept else None)
+    assert await RequestRouter._handle(api, request, caller) == (waiter if is_kept else None)

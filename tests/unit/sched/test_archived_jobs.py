@@ -148,12 +148,12 @@ def test_no_repeated_submission_runs_twice_and_no_new_one_is_refused(steps: list
 
 def test_only_successive_submissions_of_one_process_are_one_client(monkeypatch: pytest.MonkeyPatch):
     with submission_token() as first, submission_token() as concurrent:
-        client, number = parse_token(first)
+        client, number = parse_token(first, "j")
     with submission_token() as later:
-        assert parse_token(later) == (client, number + 1)
+        assert parse_token(later, "j") == (client, number + 1)
     monkeypatch.setattr(os, "getpid", lambda: -1)
     with submission_token() as forked:
-        assert len({parse_token(token)[0] for token in (first, concurrent, forked)}) == 3
+        assert len({parse_token(token, "j")[0] for token in (first, concurrent, forked)}) == 3
 
 
 def test_the_next_submission_of_a_known_client_is_accepted_with_a_slow_clock():

@@ -58,7 +58,8 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause) -> 
         return FollowUp(cause.state, refusal=f"project {project} was deleted")
     if len(state.jobs) >= 2 * limits.jobs_max or state.spec_bytes >= 2 * limits.specs_bytes_max:
         return FollowUp(cause.state, refusal="the masters have no room for more jobs")
-    name = names.key_of(project, names.bare(cause.job_id or cause.schedule)[:NAME_CHARS_MAX])
+    key = cause.job_id or cause.schedule
+    name = names.key_of(names.project_in(key), names.bare(key)[:NAME_CHARS_MAX])
     prefix = f"{name}.on-{'success' if cause.state == JobState.FINISHED else 'failure'}-"
     uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:
