@@ -75,7 +75,7 @@ def run(timeline: Timeline, cluster: dict[str, Any], paths: list[str], expected:
         kills = iter(((0.25, kill_leader), (0.50, kill_executor), (2.0, None)))
         at, kill = next(kills)
         received = 0
-        for result in job.results(ordered=False, outcomes=True):
+        for result in job.results(ordered=False, outcomes=True, rerun_lost=True):
             if result.error:
                 timeline.print(f"[red]task {result.index} failed: {result.error}[/red]")
                 continue

@@ -160,7 +160,7 @@ class Client(JobMethods):
             self._masters,
             self._rng,
             self._clock,
-            lambda id, uid: JobHandle(self, id, uid, _is_awaited=True),
+            lambda id, uid: JobHandle(self, id, uid),
             self.project,
             self._new_upload,
         )
@@ -241,7 +241,7 @@ class Client(JobMethods):
                 job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
             else:
                 job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
-        return JobHandle(self, job.id, job.uid, _is_awaited=True)
+        return JobHandle(self, job.id, job.uid)
 
     def check(self, spec: JobSpec, *, project: str = "") -> JobInfo:
         """Check a job like `submit`, but do not submit it.
@@ -300,7 +300,7 @@ class Client(JobMethods):
                 return self.clone(id, new_id=ids.new_id(self._rng, self._clock.now_ms()))
         with ids.submission_token() as token:
             job = self._masters.call(api.CloneJob(id, new_id, token, self._clock.now_ms()))
-        return JobHandle(self, job.id, job.uid, _is_awaited=True)
+        return JobHandle(self, job.id, job.uid)
 
     def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
         """Store a durable job with its code in the cluster, as a schedule with the name of the function.

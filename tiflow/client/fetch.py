@@ -1,7 +1,7 @@
 """Fetches large results, which are kept on the executors or in a shared store, and not in the log.
 
-If a result is lost, its task runs again or the job fails, depending on `on_lost_result`. A reader that only
-looks at an ended job changes nothing, and gets an error.
+If a result of a running job is lost, its task runs again or the job fails, depending on `on_lost_result`. An ended
+job never changes because it is read: the reader gets an error, unless it has asked for the task to run again.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from tiflow.rpc import api
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.failures import executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
 
@@ -77,14 +78,17 @@ class _Missing(Exception):
 
 
 class Fetcher:
-    """Fetches results of a job."""
+    """Fetches results of a job. With `is_retry`, tasks whose results are lost run again even if the job has ended."""
 
-    def __init__(self, masters: MasterChannel, executors: ExecutorChannels, job_id: str, uid: int) -> None:
+    def __init__(
+        self, masters: MasterChannel, executors: ExecutorChannels, job_id: str, uid: int, *, is_retry: bool = False
+    ) -> None:
         self._masters = masters
         self._executors = executors
         self._job_id = job_id
         self._uid = uid
-        self.reports_losses = True  #: whether the masters are told of a lost result, which changes the job
+        self._is_retry = is_retry
+        self.job_has_ended = False  #: as far as the caller knows; then the masters need not be told of a loss
         self._warned: set[str] = set()  #: executors whose lost results were logged
         self._store_reader: ExecutorInfo | None = None  #: has read the store when this process could not
         self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
@@ -114,17 +118,22 @@ class Fetcher:
             try:
                 found = attempt(kept, address)
             except _Missing:
-                return self._lost(kept, missing=True, others_from=None)
+                return self._lost(kept)
             except DamagedResult as error:
                 found, damaged = str(error), damaged + 1
                 if damaged == DAMAGED_MAX:
-                    return self._lost(kept, missing=True, others_from=None)
+                    return self._lost(kept)
             if isinstance(found, bytes):
                 return found
             if not kept.url:
                 executor = self._executor(kept.executor)
                 if executor is None or executor.state == "gone":
-                    return self._lost(kept, missing=False, others_from=others_from(kept) if others_from else None)
+                    fetched = self._away(kept, executor, others_from(kept) if others_from else None)
+                    if fetched is None:
+                        return None
+                    executor = self._executor(kept.executor)  # it may have just come back
+                    if executor is None or executor.state == "gone":
+                        return fetched
                 address = executor.address
             if time.monotonic() >= give_up_s:
                 raise Unavailable(
@@ -205,22 +214,25 @@ class Fetcher:
         executors = self._masters.call(api.ListExecutors())
         return next((executor for executor in executors if executor.uid == uid), None)
 
-    def _lost(self, kept: Kept, *, missing: bool, others_from: int | None) -> Fetched:
-        if not self.reports_losses:
-            return (
-                "the task succeeded, but its result was lost with its executor; to run the task again, use "
-                f"`tiflow job results {self._job_id} --rerun-lost`, or rerun_lost=True in Python"
-            )
-        request = api.RerunLost(
-            id=self._job_id, uid=self._uid, row=kept.row, index=kept.index, missing=missing, others_from=others_from
-        )
+    def _lost(self, kept: Kept) -> str | None:
+        place = "the shared store" if kept.url else "its executor"
+        return self._rerun(kept, lost_for_good(place), missing=True, others_from=None)
+
+    def _away(self, kept: Kept, executor: ExecutorInfo | None, others_from: int | None) -> str | None:
+        problem = executor_is_away(executor.name if executor else kept.executor)
+        return self._rerun(kept, problem, missing=False, others_from=others_from)
+
+    def _rerun(self, kept: Kept, problem: str, *, missing: bool, others_from: int | None) -> str | None:
+        """Ask the masters to run the task again. Return None if it will, and otherwise the error for the reader."""
+        if self.job_has_ended and not self._is_retry:
+            return with_rerun_remedy(problem, self._job_id)
+        request = api.RerunLost(self._job_id, self._uid, kept.row, kept.index, missing, others_from, self._is_retry)
         try:
-            job = self._masters.call(request)
+            runs_again = self._masters.call(request)
         except Rejected as error:
-            return f"the result was lost with its executor, and its task cannot run again: {error}"
-        if job.error or job.state in ("Canceling", "Canceled"):  # no more tasks of the job run
-            reason = job.error or f"the job is {job.state}"
-            return f"the result was lost with its executor, and its task does not run again: {reason}"
+            return f"{problem}; the task cannot run again: {error}"
+        if not runs_again:
+            return with_rerun_remedy(problem, self._job_id)
         if kept.executor not in self._warned:
             self._warned.add(kept.executor)
             log.warning(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tiflow.client.jobs import NO_ROWS
@@ -33,8 +33,6 @@ class JobHandle:
     client: Client  #: client that submitted the job
     id: str  #: job id
     uid: int  #: unique number of the submission; a later job with the same id has another one
-    # whether this program submitted the job and has not asked for its results yet
-    _is_awaited: bool = field(default=False, compare=False, repr=False)
 
     def _ipython_display_(self) -> None:
         from tiflow.client import notebook
@@ -57,12 +55,7 @@ class JobHandle:
     def results(
         self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> Generator[Result, None, None]:
-        """Yield the result of each task as soon as it is available. See `Client.results`.
-
-        After you submit a job, the first call computes lost results again even if the job has ended.
-        """
-        rerun_lost = rerun_lost or self._is_awaited
-        object.__setattr__(self, "_is_awaited", False)
+        """Yield the result of each task as soon as it is available. See `Client.results`."""
         return self.client._results(
             self.id, self.uid, ordered=ordered, outcomes=outcomes, pickles=pickles, rerun_lost=rerun_lost
         )

@@ -335,8 +335,8 @@ class JobMethods(ClusterMethods):
     ) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available, until the job has ended.
 
-        If you wait for the job, a result that is lost with its executor is computed again. If the job had already
-        ended, no task runs again without `rerun_lost`, and a task whose result is lost counts as failed.
+        While the job runs, a result that is lost with its executor is computed again. Once the job has ended, no task
+        runs again without `rerun_lost`, and a result that cannot be read is an error.
 
         Example::
 
@@ -349,7 +349,7 @@ class JobMethods(ClusterMethods):
             outcomes: For a task without a result, yield a `Result` with its error instead of raising TaskFailed.
             pickles: Load pickled values, which can run arbitrary code. Use False for jobs of untrusted users: such
                 values are then replaced by their JSON copy. A task whose value has no copy counts as failed.
-            rerun_lost: Run tasks again whose results are lost, even if the job has ended.
+            rerun_lost: Retry the tasks whose results cannot be read. An ended job then runs again, and may fail.
 
         Raises:
             NotFound: The job does not exist.
@@ -633,12 +633,11 @@ class JobMethods(ClusterMethods):
             except NotFound:
                 return {}  # the group was dropped
 
-        fetch = Fetcher(self._masters, self._executors, id, bound)
-        fetch.reports_losses = rerun_lost
+        fetch = Fetcher(self._masters, self._executors, id, bound, is_retry=rerun_lost)
 
         def watch(from_row: Callable[[], int]) -> Iterator[JobUpdate]:
             for update in self._watch(id, bound, from_row):
-                fetch.reports_losses |= not update.job.ended  # this reader waits for the job
+                fetch.job_has_ended = update.job.ended
                 yield update
 
         collector = Collector(watch, fetch, states, calls.decode if pickles else decode_plain)

@@ -76,7 +76,6 @@ RETRY_S = 0.1
 THREAD_NAME = "tiflow-pool-"  #: prefix of the threads that call the callbacks of futures
 ABORT_S_MAX = 1.0  #: time limit for canceling the job, and for the end of each thread
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
-RERUN_PAUSE_S = 0.3  #: delay before a lost result is fetched again
 
 
 class BrokenPool(BrokenExecutor):
@@ -151,7 +150,6 @@ class PoolJob:
         self._to_fetch: queue.SimpleQueue[tuple[Kept, PoolFuture] | None] = queue.SimpleQueue()
         self._fetching = self._fetching_bytes = 0
         self._fetched = threading.Condition(self._lock)
-        self._lost: dict[tuple[str, int], Kept] = {}  #: lost results, which are computed again
         self._left: WeakSet[PoolFuture] = WeakSet()  #: whose results were left in the cluster
         self._stop = threading.Event()
         self._fetchers: list[threading.Thread] = []
@@ -390,7 +388,7 @@ class PoolJob:
             self._changed.wait_for(self._has_work, max(0.0, renew_in_s))
             to_cancel, self._to_cancel = self._to_cancel, []
             sends = bool(self._pending) and self._free > 0 and self._has_room()
-            seals = self._closing and not (self._sealed or self._pending or self._staged)
+            seals = self._must_seal()
         if self._over:
             return
         if to_cancel:
@@ -419,7 +417,13 @@ class PoolJob:
             return True
         if self._pending:
             return self._free > 0 and self._has_room()
-        return self._closing and not (self._sealed or self._staged)
+        return self._must_seal()
+
+    def _must_seal(self) -> bool:
+        """The job ends only after all results have arrived here, because an ended job computes no lost result."""
+        if not self._closing or self._sealed or self._pending or self._staged:
+            return False
+        return not any(group.futures for group in self._groups.values())
 
     def _has_room(self) -> bool:
         groups = [group for group in self._groups.values() if group.futures]  # the next group drops the others
@@ -574,7 +578,6 @@ class PoolJob:
             return
         values = decode_results(row.results) if row.results else [b""] * (row.stop - row.start)
         for index, value in enumerate(values, start=row.start):
-            self._lost.pop((row.group, index), None)
             future = group.futures.get(index)
             if future is None:  # the call was canceled, or the row was received twice
                 continue
@@ -618,7 +621,7 @@ class PoolJob:
             del group.futures[future.index]
             if not group.futures:
                 self._droppable.append(group.name)
-                if self._pending:
+                if self._pending or self._closing:
                     self._changed.notify()
 
     def _release_worker(self, future: PoolFuture) -> None:
@@ -630,16 +633,10 @@ class PoolJob:
                 self._changed.notify()
 
     def _handle_job_end(self, job: JobInfo) -> None:
-        """Finish after the end of the job, unless results are still missing because they were lost."""
+        """Finish after the end of the job."""
         with self._lock:
             self._fetched.wait_for(lambda: not self._fetching or self._over)
             open_ = [group for group in self._groups.values() if group.futures]
-        if self._lost and open_:
-            time.sleep(RERUN_PAUSE_S)
-            for (name, index), kept in list(self._lost.items()):
-                if name in self._groups and index in self._groups[name].futures:  # otherwise it was canceled
-                    self._fetch(kept, self._groups[name].futures[index])
-            return
         self.fetch_left()
         if self._output is not None:
             self._output.finish()
@@ -695,11 +692,9 @@ class PoolJob:
             self._fetching_bytes += kept.size_bytes
         try:
             fetched = left or self._fetcher(kept, self._stop)
-            if fetched is None:
-                self._lost[kept.group, kept.index] = kept
-            elif isinstance(fetched, str):
+            if isinstance(fetched, str):
                 self._resolve(future, TaskFailed(fetched, self.id, kept.group, kept.index))
-            else:
+            elif fetched is not None:  # else the call runs again
                 self._resolve(future, fetched)
         except Exception as error:  # noqa: BLE001  the future raises it
             self._resolve(future, error)

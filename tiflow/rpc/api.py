@@ -333,8 +333,9 @@ class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
     limit: Count = 100
 
 
-class RerunLost(Request[JobInfo], frozen=True):
-    """Run a task again because its result was lost with its executor."""
+class RerunLost(Request[bool], frozen=True):
+    """Run a task again because its result is lost. Return whether a newer result row will follow. If not, the result
+    can be fetched again, or the job has ended."""
 
     right = Right(SUBMITTER, unarchives=True, job="id", uid="uid")
     id: Text
@@ -343,6 +344,7 @@ class RerunLost(Request[JobInfo], frozen=True):
     index: Count
     missing: bool = False  #: whether the executor or the store answered that it does not have the result
     others_from: Count | None = None  #: first row from which on other results of the same executor are needed, too
+    is_retry: bool = False  #: whether the user has asked for it; only then does an ended job run again
 
 
 class ExplainJob(Request[tuple[Explanation, ...]], frozen=True):

@@ -45,3 +45,22 @@ def cut(text: str) -> str:
     """Shorten an error text to ERROR_CHARS_MAX, and escape lone surrogates, which UTF-8 cannot encode."""
     text = text.encode("utf-8", "backslashreplace").decode()
     return text if len(text) <= ERROR_CHARS_MAX else f"{text[: ERROR_CHARS_MAX - 1]}…"
+
+
+# ---- why the result of a task that has succeeded cannot be read
+
+
+def executor_is_away(name: str) -> str:
+    return (
+        f"the task succeeded, but its result is on executor {name}, which is away; the result can be read when that "
+        "executor runs again with its data directory"
+    )
+
+
+def lost_for_good(place: str) -> str:
+    return f"the task succeeded, but its result is lost for good, because {place} no longer has it"
+
+
+def with_rerun_remedy(problem: str, job_id: str) -> str:
+    remedy = f"`tiflow job results {job_id} --rerun-lost`, or rerun_lost=True in Python"
+    return f"{problem}; to run the task again, use {remedy}"

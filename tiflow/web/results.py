@@ -14,6 +14,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.counting import has_more_values
+from tiflow.spec.failures import executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import MASTER_GROUP, KeptResult, decode_results
 from tiflow.spec.python.encoding import Pickled
 from tiflow.spec.python.json_copy import with_named_floats
@@ -82,9 +83,18 @@ async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
                 size, shown = len(value), as_json(value)
             else:
                 size, shown = value.size_bytes, await _kept(call, update.job.uid, row, index, value)
-            line = Line(row.row, row.group, index, row.attempt, row.outcome, row.error, size, *shown)
+            error = row.error or _why_unreadable(shown[0], row, update.job.id)
+            line = Line(row.row, row.group, index, row.attempt, row.outcome, error, size, *shown)
             part += json.encode(line) + b"\n"
     yield part
+
+
+def _why_unreadable(type: str, row: Ended, job_id: str) -> str:
+    if type == "away":
+        return with_rerun_remedy(executor_is_away(row.executor), job_id)
+    if type == "lost":
+        return with_rerun_remedy(lost_for_good("its executor or the shared store"), job_id)
+    return ""
 
 
 def as_json(data: bytes) -> tuple[str, Raw]:
@@ -112,7 +122,7 @@ async def _kept(call: Call, job_uid: int, row: Ended, index: int, kept: KeptResu
         elif row.address:
             data = await _fetch(call, row.executor, "FetchResult", task, kept)
         else:
-            return "lost", _NULL
+            return "away", _NULL
     except NotFound:
         return "lost", _NULL
     return await call.master.compute(partial(as_json, data), call.by)

@@ -288,7 +288,7 @@ def test_lost_results_are_computed_again_on_another_executor(new_cluster: NewClu
 
     cluster.kill("e1")
     cluster.add_executor("e2")
-    values = [len(result.value) for result in job.results()]
+    values = [len(result.value) for result in job.results(rerun_lost=True)]
 
     assert values == [4_096] * 5
 

@@ -157,13 +157,14 @@ def test_results_that_were_lost_with_their_host_are_computed_again(new_cluster: 
         eventually(lambda: delayed.client.get(pool.id).succeeded == len(SIZES))
         assert kept_by(cluster, "e1")
 
+        pool.shutdown(wait=False)
         cluster.kill_host("e1")
         delayed.may_fetch.set()
 
         assert [len(future.result(LONG_S)) for future in futures] == SIZES
 
 
-def test_a_lost_result_can_fail_its_job(new_cluster: NewCluster):
+def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
     cluster = new_cluster(master_config=CONFIG)
     delayed = DelayedClient(cluster)
     job = delayed.client.run_python("marks:big", [2_560] * 8, path=WORK, on_lost_result="fail")
@@ -181,8 +182,8 @@ def test_a_lost_result_can_fail_its_job(new_cluster: NewCluster):
     results = list(job.results(outcomes=True))
     lost = [result for result in results if result.state == "failed"]
     assert lost
-    assert all("the result was lost" in result.error or "was lost (on-lost" in result.error for result in lost)
-    assert job.info().state == "Failed"
+    assert all("executor e1, which is away" in result.error for result in lost)
+    assert job.info().state == "Finished", "it had ended"
     assert delayed.client.get(pool.id).state == "Failed"
 
 
@@ -193,7 +194,11 @@ def test_a_result_whose_file_is_missing_is_computed_again(new_cluster: NewCluste
     for path in kept_by(cluster, "e1"):
         path.unlink()
 
-    results = list(job.results())
+    ended = job.info()
+    assert all("lost for good" in result.error for result in job.results(outcomes=True))
+    assert job.info() == ended
+
+    results = list(job.results(rerun_lost=True))
 
     assert [len(result.value) for result in results] == [2_560, 2_560]
     assert [result.attempt for result in results] == [2, 2]

@@ -196,11 +196,11 @@ class FakeMaster:
         tasks = self.tasks.get(request.id, [])
         return [task for task in tasks if task.index >= request.start][: request.limit]
 
-    def rerun_lost(self, request: api.RerunLost, context: Any) -> JobInfo:
+    def rerun_lost(self, request: api.RerunLost, context: Any) -> bool:
         self.enter(request, context)
         if self.on_rerun is not None:
             self.on_rerun(request)
-        return self._job(request.id, context)
+        return self.on_rerun is not None
 
     def list_executors(self, request: api.ListExecutors, context: Any) -> list[ExecutorInfo]:
         return self.executors

@@ -649,6 +649,7 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
 
     def rerun(request: api.RerunLost) -> None:
         assert (request.id, request.uid, request.row, request.index) == ("a", 7, 0, 0)
+        assert request.is_retry
         again = values(executor.keep(0, encode("again"), attempt=2))
         master.add_row("a", 0, 1, again, executor="u", address=executor.address, attempt=2)
 
@@ -664,16 +665,32 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
     assert master.calls.count("RerunLost") == 1
 
 
-def test_only_a_reader_that_waits_for_a_job_reports_a_lost_result(client: Client, master: Any):
+def test_a_lost_result_is_reported_only_while_its_job_runs(client: Client, master: Any):
     job = client.run_command(["true"], id="a")
     master.add_job("a", 1)
     master.add_row("a", 0, 1, values([4, "0" * 64]), executor="dead")
     master.enter = _refuse_rerun
 
-    assert "too many losses" in next(client.results("a", outcomes=True)).error, "the job runs"
+    assert "too many losses" in next(client.results("a", outcomes=True)).error
     master.end("a")
-    assert "too many losses" in next(job.results(outcomes=True)).error, "the first read of the submitter"
     assert "--rerun-lost" in next(job.results(outcomes=True)).error
+
+
+def test_the_error_tells_an_executor_that_is_away_from_a_lost_result(client: Client, master: Any, executor: Any):
+    master.add_job("a", 2)
+    master.add_row("a", 0, 1, values([4, "0" * 64]), executor="dead")
+    master.add_row("a", 1, 2, values([4, "0" * 64]), executor="u", address=executor.address)
+    master.end("a")
+    master.executors = [
+        ExecutorInfo(uid="dead", name="e0", address="127.0.0.1:1", state="gone"),
+        ExecutorInfo(uid="u", name="e1", address=executor.address, state="alive"),
+    ]
+
+    away, lost = (result.error for result in client.results("a", outcomes=True))
+
+    assert "on executor e0, which is away" in away
+    assert "lost for good" in lost
+    assert all("`tiflow job results a --rerun-lost`" in error for error in (away, lost))
 
 
 def test_a_result_is_fetched_from_an_executor_with_a_new_address(client: Client, master: Any, executor: Any):
@@ -696,7 +713,7 @@ def test_a_lost_result_that_cannot_be_computed_again_is_a_failure(client: Client
     (result,) = client.results("a", outcomes=True, rerun_lost=True)
 
     assert not result.ok
-    assert result.error == "the result was lost with its executor, and its task cannot run again: too many losses"
+    assert result.error.endswith("; the task cannot run again: too many losses")
 
 
 def _refuse_rerun(request: Any, context: Any) -> None:

@@ -338,7 +338,7 @@ class Recorder:
         self.propose(
             BlockTasks(placement.id, (3,)),
             TaskEvents(executor.uid, executor.incarnation, events),
-            RerunLost(job.uid, 0, 1, missing=True),
+            RerunLost(job.uid, 0, 1, missing=True, is_retry=True, by="ann"),
             RerunLost(job.uid, 0, 0, files_stop=2),
             PauseJob("rare", job.uid),
             ExpireExecutor(executor.uid, executor.incarnation, "it shut down", goodbye=True),

@@ -20,10 +20,13 @@ from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commands import (
     AnyCommand,
     Entry,
+    RerunLost,
+    RetryTasks,
     TaskEvents,
+    UpdateJob,
     encode_entry,
 )
-from tiflow.sched.state.model import Executor, Job, JobState, Placement
+from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Placement, job_state, progress
 from tiflow.spec.model import (
     DEFAULT_RETRY,
     After,
@@ -118,6 +121,10 @@ def of_member(retry: RetryPolicy) -> RetryPolicy:
     return replace(retry, final_exit_codes=())
 
 
+def is_explicit(command: AnyCommand) -> bool:
+    return isinstance(command, RetryTasks | UpdateJob) or (isinstance(command, RerunLost) and command.is_retry)
+
+
 class Base(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
@@ -143,7 +150,12 @@ class Base(RuleBasedStateMachine):
                 rejected[at] = Reply(0, error=error)
         entry = encode_entry(Entry(self.now_ms, self.now_ms, tuple(admitted)))
         self.log.append(entry)
+        before = self.outcomes()
         replies = self.machine.apply(entry)
+        if not any(map(is_explicit, admitted)):
+            after = self.outcomes()
+            for uid in before.keys() & self.machine.state.job_ids.keys():
+                assert after.get(uid) == before[uid], "only a retry or an update changes a job that has ended"
         for at, reply in rejected.items():
             admitted.insert(at, commands[at])
             replies.insert(at, reply)
@@ -156,6 +168,16 @@ class Base(RuleBasedStateMachine):
             self.reference.apply(self.machine.state.now_ms, self.now_ms, command, reply)
             self.reference.start_follow_ups(self.machine.state, reply.revision)
         return replies
+
+    def outcomes(self) -> dict[int, Any]:
+        """Return what users can see of the ended jobs, by uid."""
+        state, found = self.machine.state, {}
+        for job in self.jobs:
+            groups = state.groups_of(job)
+            if job_state(job, groups) in JOB_TERMINAL:
+                rows = list(results(state, job.uid, 0, 1_000))
+                found[job.uid] = job_state(job, groups), job.ended_at_ms, job.failure, progress(groups), rows
+        return found
 
     def apply(self, command: AnyCommand) -> Any:
         (reply,) = self.propose(command)

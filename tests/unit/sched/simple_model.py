@@ -51,6 +51,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import (
     APART_MS,
+    JOB_TERMINAL,
     SUSPECT_LOSSES,
     AttemptLog,
     Executor,
@@ -709,10 +710,12 @@ class ReferenceModel:
         assert not row.dropped
         if job.closed or not row.kept or command.index in row.rerun:
             return
+        if job.status() in JOB_TERMINAL and not command.is_retry:
+            return
         if (alive or row.shared) and not command.missing:
             return
         task = job.tasks[row.placement.group][command.index]
-        if job.job.spec.on_lost_result == "fail":
+        if job.job.spec.on_lost_result == "fail" and not command.is_retry:
             task.move(TaskState.FAILED)
             job.rows.append(Row(row.placement, command.index, command.index + 1, "failed"))
             job.failed = True

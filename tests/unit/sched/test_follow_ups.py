@@ -82,7 +82,7 @@ def test_each_retry_is_reported_but_not_a_result_that_is_computed_again(cluster)
         cluster.event(cluster.place(job, executor, 0, 1, attempt=attempt), "failed")
         cluster.apply(RetryTasks("j", f"retry {attempt}"))
     cluster.event(cluster.place(job, executor, 0, 1, attempt=3), "succeeded", results=KEPT)
-    cluster.apply(RerunLost(job.uid, 2, 0, missing=True))
+    cluster.apply(RerunLost(job.uid, 2, 0, missing=True, is_retry=True))
     cluster.event(cluster.place(job, executor, 0, 1, attempt=4), "succeeded", results=KEPT)
 
     assert [cause.state for cause in causes(cluster)] == ["Failed", "Failed", "Finished"]

@@ -115,7 +115,7 @@ def test_a_pausing_job_ends_if_all_its_tasks_end(cluster):
 
     assert cluster.status(job) is JobState.FINISHED
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
-    cluster.apply(RerunLost(job.uid, 0, 0))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
     assert cluster.status(job) is JobState.RUNNING, "the end of the job has ended its pause"
 
 
@@ -322,7 +322,7 @@ def test_a_job_that_has_ended_has_no_deadline_even_if_a_task_runs_again(cluster)
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
     cluster.now_ms += 20_000
 
-    cluster.apply(RerunLost(job.uid, 0, 0))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
 
     assert not late(cluster)
     assert cluster.status(job) is JobState.RUNNING

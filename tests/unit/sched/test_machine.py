@@ -259,7 +259,8 @@ class MachineTest(Rules):
         row = self.machine.state.results[uid, number]
         missing = data.draw(st.sampled_from([False, False, True]))
         others_from = data.draw(st.sampled_from([-1, 0, number]))
-        self.apply(RerunLost(uid, number, data.draw(st.integers(row.start, row.stop - 1)), missing, others_from))
+        index = data.draw(st.integers(row.start, row.stop - 1))
+        self.apply(RerunLost(uid, number, index, missing, others_from, is_retry=data.draw(st.booleans())))
 
     # Time, and entries with several commands.
 

@@ -319,8 +319,8 @@ def test_a_snapshot_contains_pools(cluster):
 
 
 def lost(cluster: Cluster, results: bytes = KEPT, **fields: Any) -> Job:
-    """Return a finished job whose result was lost with its executor."""
-    spec = GroupSpec("g", Call((b"f",)), items=(msgpack.encode([b""]),))
+    """Return a running job whose first result was lost with its executor."""
+    spec = GroupSpec("g", Call((b"f",)), 2, (msgpack.encode([b"", b""]),))
     job = cluster.apply(SubmitJob(JobSpec("j", (spec,), **fields), "t", cluster.now_ms))
     executor = cluster.register()
     cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=results)
@@ -330,7 +330,6 @@ def lost(cluster: Cluster, results: bytes = KEPT, **fields: Any) -> Job:
 
 def test_a_lost_result_fails_the_job_if_on_lost_result_is_fail(cluster):
     job = lost(cluster, on_lost_result="fail")
-    assert cluster.status(job) is JobState.FINISHED
 
     for _ in range(2):
         cluster.apply(RerunLost(job.uid, 0, 0))
@@ -339,14 +338,14 @@ def test_a_lost_result_fails_the_job_if_on_lost_result_is_fail(cluster):
     assert cluster.task(job)[0] is TaskState.FAILED
     assert cluster.state.jobs["j"].failure == "the result of task 0 of group g was lost (on-lost-result = fail)"
     assert [row.outcome for _, row in results(cluster.state, job.uid, 0, 9)] == ["succeeded", "failed"]
-    assert [event.state for event in cluster.state.events[job.uid].events if event.state] == ["Finished", "Failed"]
+    assert [event.state for event in cluster.state.events[job.uid].events if event.state] == ["Failed"]
 
 
 def test_a_result_in_a_shared_store_survives_its_executor(cluster):
     job = lost(cluster, msgpack.encode([[1_000, "sha", "file:///shared/1"]]))
 
     cluster.apply(RerunLost(job.uid, 0, 0))
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.task(job)[0] is TaskState.SUCCEEDED
 
     cluster.apply(RerunLost(job.uid, 0, 0, missing=True))
     assert cluster.task(job) == (TaskState.WAITING, 2)

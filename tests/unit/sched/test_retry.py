@@ -86,7 +86,7 @@ def test_a_group_that_has_run_is_not_skipped_if_a_group_before_it_fails_after_a_
     (first,) = cluster.apply(plan_all(cluster, executor))
     cluster.event(first, "succeeded", results=KEPT)
     run(cluster, executor, b="failed")
-    cluster.apply(RerunLost(job.uid, 0, 0, missing=True))
+    cluster.apply(RerunLost(job.uid, 0, 0, missing=True, is_retry=True))
     run(cluster, executor, a="failed")
 
     cluster.apply(RetryTasks("j", "t", group="b"))

@@ -18,12 +18,14 @@ from tiflow.sched.state.commands import (
     DeleteJob,
     ExpireExecutor,
     RerunLost,
+    SubmitJob,
 )
 from tiflow.sched.state.model import (
     Job,
     JobState,
     TaskState,
 )
+from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 
 @pytest.fixture
@@ -42,11 +44,32 @@ def lost_result(cluster: Cluster) -> Job:
     return job
 
 
+@pytest.mark.parametrize("on_lost_result", ["rerun", "fail"])
+@pytest.mark.parametrize("fields", [{}, {"missing": True}, {"others_from": 0}, {"files_stop": 2}])
+@pytest.mark.parametrize("last", ["succeeded", "failed"])
+def test_reading_a_lost_result_does_not_change_an_ended_job(cluster, on_lost_result, fields, last):
+    group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(1, 0, 1, 0, 0))
+    job = cluster.apply(SubmitJob(JobSpec("j", (group,), on_lost_result=on_lost_result), "t", cluster.now_ms))
+    executor = cluster.register()
+    cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=KEPT)
+    cluster.event(cluster.place(job, executor, 1, 2), last)
+    cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
+    ended = cluster.state.jobs["j"]
+
+    cluster.apply(RerunLost(job.uid, 0, 0, **fields))
+    assert cluster.state.jobs["j"] == ended
+    assert cluster.task(job, 0)[0] is TaskState.SUCCEEDED
+
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True, by="ann"))
+    assert cluster.task(job, 0) == (TaskState.WAITING, 2)
+    assert [(one.kind, one.by) for one in cluster.state.events[job.uid].events][-1] == ("rerun", "ann")
+
+
 def test_a_task_whose_result_was_lost_runs_again(cluster):
     job = lost_result(cluster)
     assert cluster.status(job) is JobState.FINISHED
 
-    cluster.apply(RerunLost(job.uid, 0, 0))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
 
     assert cluster.status(job) is JobState.RUNNING
     assert cluster.task(job) == (TaskState.WAITING, 2)
@@ -55,11 +78,11 @@ def test_a_task_whose_result_was_lost_runs_again(cluster):
 
 def test_a_repeated_rerun_has_no_effect_even_after_the_task_has_succeeded_again(cluster):
     job = lost_result(cluster)
-    cluster.apply(RerunLost(job.uid, 0, 0))
-    cluster.apply(RerunLost(job.uid, 0, 0))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
     cluster.event(cluster.place(job, cluster.register("f"), 0, 1, attempt=2), "succeeded", results=KEPT)
 
-    cluster.apply(RerunLost(job.uid, 0, 0))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
 
     assert cluster.status(job) is JobState.FINISHED
 
@@ -70,9 +93,9 @@ def test_a_result_that_is_still_available_is_not_computed_again(cluster):
     cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=KEPT)
     cluster.event(cluster.place(job, executor, 1, 2), "succeeded", results=inline)
 
-    cluster.apply(RerunLost(job.uid, 0, 0))  # the executor is alive
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))  # the executor is alive
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
-    cluster.apply(RerunLost(job.uid, 1, 1))  # the result is in the row
+    cluster.apply(RerunLost(job.uid, 1, 1, is_retry=True))  # the result is in the row
 
     assert cluster.status(job) is JobState.FINISHED
 
@@ -83,12 +106,12 @@ def test_each_result_of_a_row_can_be_lost_once(cluster):
     cluster.event(cluster.place(job, executor, 0, 2), "succeeded", results=both)
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
     for index in (0, 1):
-        cluster.apply(RerunLost(job.uid, 0, index))
+        cluster.apply(RerunLost(job.uid, 0, index, is_retry=True))
     other = cluster.register("f")
     cluster.event(cluster.place(job, other, 0, 2, attempt=2), "succeeded", results=both)
 
     for index in (0, 1):
-        cluster.apply(RerunLost(job.uid, 0, index))
+        cluster.apply(RerunLost(job.uid, 0, index, is_retry=True))
 
     assert cluster.status(job) is JobState.FINISHED
 
@@ -104,7 +127,7 @@ def test_other_results_that_were_lost_with_the_same_executor_are_computed_again_
     for executor in (first, second):
         cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
 
-    cluster.apply(RerunLost(job.uid, 4, 5, others_from=1))
+    cluster.apply(RerunLost(job.uid, 4, 5, others_from=1, is_retry=True))
 
     again = [index for index in range(6) if cluster.task(job, index)[0] is TaskState.WAITING]
     assert again == [1, 2, 5]
@@ -116,7 +139,7 @@ def test_lost_results_of_a_canceled_job_are_not_computed_again(cluster):
     cluster.apply(CancelJob("j"))
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
 
-    cluster.apply(RerunLost(job.uid, 0, 0))
+    cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
 
     assert cluster.task(job, 0)[0] is TaskState.SUCCEEDED
     assert cluster.status(job) is JobState.CANCELED

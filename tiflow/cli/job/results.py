@@ -46,7 +46,7 @@ output_option = click.option(
 @click.argument("job_id", metavar="ID", type=JOB)
 @output_option
 @click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")
-@click.option("--rerun-lost", is_flag=True, help="Run tasks of an ended job again if their results are lost.")
+@click.option("--rerun-lost", is_flag=True, help="Retry tasks whose results are lost, even if the job has ended.")
 def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) -> int:
     """Print the results of a job.
 

@@ -101,7 +101,7 @@ def start(client: Client, name: str, args: tuple[Any, ...], kwargs: Mapping[str,
                 with ids.submission_token() as token:
                     new_id = id or ids.new_id(client._rng, now_ms)
                     job = client._masters.call(api.StartJob(name, new_id, items, token, now_ms, item.attachments(0)))
-                return JobHandle(client, job.id, job.uid, _is_awaited=True)
+                return JobHandle(client, job.id, job.uid)
             except AlreadyExists:
                 if id:  # a generated one is rarely taken, see `new_id`
                     raise

@@ -29,7 +29,7 @@ from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
-from tiflow.sched.apply.jobs import Submitted, id_is_taken, new_groups, runs_again
+from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, new_groups, runs_again
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.apply.steps import end_of
 from tiflow.sched.plan.explain import explain, with_job
@@ -343,12 +343,23 @@ class JobService:
             raise job_not_found(request.id)
         await self.delete_job(request, caller)  # it was unarchived in the meantime
 
-    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> JobInfo:
+    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> bool:
         others_from = -1 if request.others_from is None else request.others_from
         command = RerunLost(request.uid, request.row, request.index, request.missing, others_from)
-        if not runs_again(self._context.state, command):
+        if request.is_retry:
+            command = replace(command, is_retry=True, by=caller.name)
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if may_rerun(job, command) and not runs_again(state, command):
             await self.change(command, request.id)
-        return job_info(*await self._context.find(self._context.state, request.id, request.uid))
+            state, job = await self._context.find(self._context.state, request.id, request.uid)
+        if job.spec.open and job.closed:
+            raise FailedPrecondition(f"job {job.id} runs no more tasks; submit it again")
+        if job.closed:
+            raise FailedPrecondition(
+                f"job {job.id} was stopped early ({job.failure or 'it was canceled'}); continue it with "
+                f"`tiflow job retry {job.id}` and read its results again, or submit it again"
+            )
+        return runs_again(state, command)
 
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
         return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)

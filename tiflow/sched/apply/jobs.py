@@ -219,16 +219,20 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
         raise InvalidArgument(
             f"index: task {command.index} has no successful result in row {command.row} of job {job.id}"
         )
+    if not may_rerun(job, command):
+        return
+    if job.ended_at_ms:
+        check_quotas(state, job.spec)
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
     rerun = row.rerun_bits
     if command.files_stop:
         stop = max(command.index, min(command.files_stop, row.stop))
         missing = bitsets.mask(command.index, stop, row.start) & ~rerun
-        if missing and job.spec.on_lost_result == "rerun" and not job.closed:
+        if missing and job.spec.on_lost_result == "rerun":
             _run_again(draft, job, command.row, missing)
         return
-    if rerun & bit or job.closed:
+    if rerun & bit:
         return
     url = _urls(row)[command.index - row.start]
     if url is None:
@@ -236,7 +240,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     alive = executor is not None and executor.alive and executor.incarnation == row.incarnation
     if not command.missing and (alive or url):
         return  # the result can still be fetched
-    if job.spec.on_lost_result == "fail":
+    if job.spec.on_lost_result == "fail" and not command.is_retry:
         unset_succeeded(draft, (job.uid, row.group), command.index)
         draft.results[command.uid, command.row] = _with_rerun(row, rerun | bit)
         _log_lost_results(draft, job, row, bit, again=False)
@@ -251,6 +255,11 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
                 continue
             if bits := _lost_bits(other):
                 _run_again(draft, job, number, bits)
+
+
+def may_rerun(job: Job, command: RerunLost) -> bool:
+    """Whether a lost result can change the job. The outcome of an ended job is final, whoever reads its results."""
+    return not job.closed and (command.is_retry or not job.ended_at_ms)
 
 
 def runs_again(state: Tables, command: RerunLost) -> bool:
@@ -321,7 +330,7 @@ def _fail_after_loss(draft: Draft, job: Job, row: ResultRow, index: int) -> None
         ended_at_ms=draft.state.wall_ms,
     )
     draft.add_event(job.uid, JobEvent("failures", error))
-    close_job(draft, replace(job, failure=error, ended_at_ms=0, result_rows=job.result_rows + 1))
+    close_job(draft, replace(job, failure=error, result_rows=job.result_rows + 1))
 
 
 def close_job(draft: Draft, job: Job) -> None:

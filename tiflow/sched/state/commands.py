@@ -174,7 +174,8 @@ class TaskEvents(Record, frozen=True, tag=7):
 class RerunLost(Record, frozen=True, tag=8):
     """Handle the loss of a result whose executor is gone: the task runs again, or it fails together with its job,
     depending on `on_lost_result` of the job. Idempotent by `row`, the number of the result row. Ignored while that
-    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there."""
+    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there.
+    Ignored for a job that has ended, unless it `is_retry`."""
 
     uid: int
     row: int
@@ -183,6 +184,8 @@ class RerunLost(Record, frozen=True, tag=8):
     others_from: int = -1  #: first row of other results of that executor whose tasks run again, too; -1: none
     #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
     files_stop: int = 0
+    is_retry: bool = False  #: whether a user has asked for the task to run again, and has not merely read its result
+    by: str = ""
 
 
 class PauseJob(Record, frozen=True, tag=9):

@@ -81,9 +81,9 @@ JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
         {JobState.CREATED, JobState.RUNNING, JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
     ),
     JobState.CANCELING: frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED}),
-    # a job that has ended runs again when it is retried, or when a result was lost with its executor
+    # a job that has ended changes only when a user retries it
     JobState.CANCELED: frozenset({JobState.CREATED, JobState.RUNNING}),
-    JobState.FINISHED: frozenset({JobState.CREATED, JobState.RUNNING, JobState.FAILED}),
+    JobState.FINISHED: frozenset({JobState.CREATED, JobState.RUNNING}),
     JobState.FAILED: frozenset({JobState.CREATED, JobState.RUNNING}),
 }
 #: Allowed state changes of a task.
