@@ -233,7 +233,7 @@ def test_a_result_that_is_missing_in_the_shared_store_is_computed_again(new_clus
     job.wait(timeout_s=LONG_S)
     shutil.rmtree(tmp_path / "store")
 
-    (result,) = job.results()
+    (result,) = job.results(rerun_lost=True)
 
     assert (len(result.value), result.attempt) == (2_560, 2)
 
