@@ -139,6 +139,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     keepalive_ttl: Annotated[Duration, Between("500ms", "1h")] = Duration("5s")
     keepalive_interval: Annotated[Duration, Between("10ms", "10m")] = Duration("500ms")
     keepalive_stretch_max: Annotated[Duration, Between("0s", "30s")] = Duration("6s")
+    restore_ignores_clock: bool = False  #: see `check_clock_for_restore`
     raft: RaftSettings = RaftSettings()
     http: HttpConfig = HttpConfig()
     job_backoff: BackoffConfig = BackoffConfig()

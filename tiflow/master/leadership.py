@@ -13,7 +13,9 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.traces import Trace, Traces
+from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.sched.state.commands import MarkState
+from tiflow.spec.keys import FENCES_PER_MS
 
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
 TRANSFER_S_MAX = 2.0
@@ -68,6 +70,9 @@ class Leadership:
         """Do what must be done before the first request of a term. Return the archive, whose loops run until `stack`
         is left. Raises Unavailable, OutcomeUnknown."""
         context = self._context
+        if any(not history.id for history in context.state.histories):
+            restored_ms = max(context.state.wall_ms, context.state.next_placement // FENCES_PER_MS)
+            check_clock_for_restore(context.config, context.proposer.wall_ms(), restored_ms)
         await self._services.masters.upgrade.set_first_format()
         context.restoring = True
         try:

@@ -42,6 +42,9 @@ class Source(Protocol):
     def histories(self) -> Sequence[History]:
         """Return `State.histories`."""
 
+    def origin(self) -> str:
+        """Return `State.origin`."""
+
     def restart(self) -> None:
         """Note that the database may lack the checkpoints of earlier batches."""
 
@@ -119,7 +122,8 @@ class Projector:
         """Write the next batch, and return it."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._check_at_s:
-            self._set_position(await asyncio.to_thread(self._store.claim, self._source.histories()))
+            histories, origin = self._source.histories(), self._source.origin()
+            self._set_position(await asyncio.to_thread(self._store.claim, histories, origin))
             self._check_at_s = now_s + CHECK_INTERVAL_S
         batch = await self._source.batch(self.position, self.refused.keys())
         if batch != Batch(self.position):

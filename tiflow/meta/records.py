@@ -15,6 +15,8 @@ class JobRow(Struct, frozen=True, kw_only=True):
     type: str  #: type of work of the first group, for example command or python
     spec: bytes  #: msgpack of model.JobSpec
     token: str = ""
+    job_key: str = ""  #: `Job.key`
+    failures_reported: int = 0
     from_uid: int = 0  #: the job whose checkpoints this one starts with; 0: none
     priority: int
     total: int  #: number of tasks

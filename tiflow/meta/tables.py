@@ -47,6 +47,7 @@ PROJECTION = sa.Table(
     METADATA,
     sa.Column("id", sa.SmallInteger, primary_key=True, autoincrement=False),  # always 1
     sa.Column("cluster_id", _name(128), nullable=False),
+    sa.Column("origin", _name(128), nullable=False),  # see `State.origin`
     sa.Column("history", _name(128), nullable=False),  # see `History`; "": the next writer sets it
     sa.Column("term", sa.BigInteger, nullable=False),  # of the only leader that may write
     sa.Column("revision", sa.BigInteger, nullable=False),
@@ -64,6 +65,8 @@ JOBS = sa.Table(
     sa.Column("type", _name(32), nullable=False),
     sa.Column("spec", _BYTES, nullable=False),
     sa.Column("token", _text(128), nullable=False),
+    sa.Column("job_key", _name(32), nullable=False),
+    sa.Column("failures_reported", sa.Integer, nullable=False),
     sa.Column("from_uid", sa.BigInteger, nullable=False),
     sa.Column("priority", sa.Integer, nullable=False),
     sa.Column("total", sa.BigInteger, nullable=False),

@@ -48,19 +48,20 @@ class Store:
         self._read_value = read_value
         self._migrated = False
 
-    def claim(self, histories: Sequence[History] = ()) -> Position:
+    def claim(self, histories: Sequence[History] = (), origin: str = "") -> Position:
         """Lock out the leaders of earlier terms, and return the position of the database. The first call creates
         missing tables. Raises ForeignWriter, schema.UnknownSchema, SQLAlchemyError.
 
         Args:
             histories: `State.histories`, of which the last one has its id.
+            origin: `State.origin`.
         """
         histories = histories or (History(self._cluster_id),)
         if not self._migrated:
             schema.ensure(self._engine)
             self._migrated = True
         try:
-            row = self._claimed_row(histories)
+            row = self._claimed_row(histories, origin)
         except sa.exc.SQLAlchemyError:
             self._migrated = False  # the tables may be gone
             raise
@@ -83,12 +84,12 @@ class Store:
             )
         return Position(row.revision, row.archived)
 
-    def _claimed_row(self, histories: Sequence[History]) -> Any:
+    def _claimed_row(self, histories: Sequence[History], origin: str) -> Any:
         own = {"history": histories[-1].id, "term": self._term}
         with self._engine.begin() as connection:
             row = connection.execute(sa.select(PROJECTION)).one_or_none()
             if row is None:
-                first = {"id": 1, "cluster_id": self._cluster_id, "revision": 0, "archived": 0}
+                first = {"id": 1, "cluster_id": self._cluster_id, "origin": origin, "revision": 0, "archived": 0}
                 connection.execute(PROJECTION.insert().values(first | own))
             elif _is_in_past(row, histories) and (row.term < self._term or row.history != own["history"]):
                 unchanged = [PROJECTION.c.history == row.history]

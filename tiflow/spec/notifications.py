@@ -68,11 +68,11 @@ def is_url(url: Any) -> bool:
         return False
 
 
-def event_variables(cause: Cause, job_id: str, project: str) -> dict[str, str]:
-    """Return the environment variables of the tasks of the follow-up `job_id`."""
+def event_variables(cause: Cause, job_key: str, project: str) -> dict[str, str]:
+    """Return the environment variables of the tasks of the follow-up with this key."""
     what = {"Finished": "has finished", "Failed": "has failed"}.get(cause.state)
     text = f"Job {cause.job_id} {what}" if what else f"Schedule {cause.schedule} could not start its job"
     text = (f"{text}: {cause.error}" if cause.error else text).replace("\0", "")
     fields = {name: None if value == 0 else value for name, value in asdict(cause).items()}
-    event = {"delivery_id": job_id, "text": text, "project": project, **fields}
+    event = {"delivery_id": job_key, "text": text, "project": project, **fields}
     return {EVENT_VARIABLE: json.dumps(event), f"{EVENT_VARIABLE}_TEXT": text}

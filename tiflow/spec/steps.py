@@ -46,6 +46,13 @@ class StepSpec(Record, frozen=True):
     #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep; the timeout of a signal
+    ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
+
+    @property
+    def path(self) -> str:
+        """What its key depends on. After a restore, the function may wait more or less often before it comes to this
+        step, or take another branch, so `number` would be wrong."""
+        return f"{self.kind}/{self.name}/{self.ordinal}"
 
     @property
     def is_full(self) -> bool:

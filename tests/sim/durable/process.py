@@ -36,6 +36,7 @@ class Process:
         self.at = "start"  #: the boundary at which it is paused
         self.end: TaskEvent | None = None
         self.is_waiting = self.has_strayed = self.was_refused = False
+        self._job_key = model._state().jobs[placement.job_id].key
         job = model.jobs[self.uid]
         self.strays, self.history = job.strays, job.history
         self.position = 0  #: in `history`
@@ -122,7 +123,7 @@ class Process:
         spec, placement = self._spec, self.placement
         module, name = spec.work.function.split(":")
         (item,) = msgpack.decode(items_slice(spec.items, self.index, self.index + 1))
-        attempt = running.Attempt(spec, placement.attempt, placement.failures, f"job{self.uid}")
+        attempt = running.Attempt(spec, placement.attempt, placement.failures, self._job_key, placement.id)
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
         except (CannotRun, TryAgain) as error:

@@ -142,7 +142,7 @@ class World:
         term = SimpleNamespace(
             machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
         )
-        self.requests = StepRequests(term, self._watchers)  # type: ignore[arg-type]
+        self.requests = StepRequests(term, self._watchers, None)  # type: ignore[arg-type]
         self._checked = (0, 0)
         for name in EXECUTORS:
             self.connect(name)

@@ -86,8 +86,8 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
     error = "task load/0: exit code 1: the database is down"
     assert (status, [one for _, one in receiver.posts]) == (200, [event] * len(receiver.posts))
     assert event.pop("submitted_at_ms") <= event.pop("started_at_ms") <= event.pop("ended_at_ms")
+    assert len(event.pop("delivery_id")) == 32
     assert event == {
-        "delivery_id": follow_up,
         "text": f"Job {run.id} has failed: {error}",
         "job_id": run.id,
         "project": "default",

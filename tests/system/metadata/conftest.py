@@ -146,6 +146,9 @@ class State:
     def position(self) -> Position:
         return Position(self.revision)
 
+    def origin(self) -> str:
+        return "origin"
+
     def histories(self) -> tuple[model.History, ...]:
         return self.restores
 

@@ -264,7 +264,7 @@ class Recorder:
             self.seen[job.failure] += 1
 
     def run(self) -> None:
-        self.propose(SetFormat(FORMAT))
+        self.propose(SetFormat(FORMAT, "origin"))
         self.set_limits_and_restore()
         for number in range(4):
             self.register(number, boot=0)
@@ -304,9 +304,10 @@ class Recorder:
         """Set other limits, and restore a job of a lost cluster."""
         limits = ClusterLimits(*(limit + 1 for limit in astuple(ClusterLimits())))
         restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
-        restored = replace(restored, reason="its steps are lost")
+        restored = replace(restored, reason="its steps are lost", key="0" * 32, failures_reported=1)
         submissions = RestoreJob("lost", 5, ended=(("token-ended", "ended", 3),))
-        self.propose(SetLimits(limits), RestoreJob("lost", 5), submissions, restored, MarkState())
+        first = RestoreJob("lost", 5, origin="first")
+        self.propose(SetLimits(limits), first, submissions, restored, MarkState(), PlaceTasks((), first_id=1 << 50))
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
         """Return a job with the fields that `submission` does not use."""
@@ -609,6 +610,7 @@ class Recorder:
         uid, on, own = state.jobs["durable"].uid, ("uid-6", state.revision), state.next_placement
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
+        calls = [replace(one, ordinal=one.number - 1) for one in calls]
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
             RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),

@@ -43,6 +43,7 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     kwargs: dict[str, Any] = {}
     pickled: Data = b""  #: instead of these: (args, kwargs)
     step: int = 0  #: its number; 0: this is the function of the job
+    path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments
     retry_on: bytes = b""  #: pickled
     is_child: bool = False

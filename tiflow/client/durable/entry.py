@@ -77,7 +77,7 @@ def _run_step(
     else:
         may_retry = item.retry_on and attempt.spec.retry.allows_retry(attempt.failures + 1)
         retry_on, inputs = pickle.loads(item.retry_on) if may_retry else (), known[1 : 1 + item.inputs]
-        outcome = perform(function, item.step, store.read(item.pickled), inputs, retry_on, attempt, store)
+        outcome = perform(function, item.step, item.path, store.read(item.pickled), inputs, retry_on, attempt, store)
         if process.stopped:
             raise TaskStopped
         if not outcome.error and isinstance(outcome.data, bytes) and len(outcome.data) <= RESULT_INLINE_BYTES_MAX:

@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -66,6 +67,7 @@ class Ledger:
         self.steps: dict[int, Step] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
         self.count = 0  #: steps that the function has come to
+        self._counts: Counter[tuple[str, str]] = Counter()  #: the same by kind and name
         self._process = process
         self._order = 0
         self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
@@ -81,7 +83,9 @@ class Ledger:
     def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
         """Return the next step of the function. If another one was recorded, the job fails."""
         self.count += 1
-        spec = StepSpec(self.count, kind, name[:NAME_CHARS_MAX], digest, "" if kind == END else _line(), (), wait_ms)
+        name, line = name[:NAME_CHARS_MAX], "" if kind == END else _line()
+        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
+        self._counts[kind, name] += 1
         if self.count == max(1, self._recorded):
             self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)

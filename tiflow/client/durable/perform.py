@@ -8,7 +8,8 @@ from typing import Any
 from tiflow.client.durable import data
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.spec.failures import TryAgain, describe
-from tiflow.spec.python import calls
+from tiflow.spec.keys import derive_key
+from tiflow.spec.python import calls, running
 from tiflow.spec.python.running import Attempt, run
 from tiflow.spec.steps import Outcome, Step
 
@@ -19,21 +20,33 @@ _current: "CurrentStep | None" = None
 class CurrentStep:
     """The step that is running, as `tiflow.current_step` returns it."""
 
-    job_id: str  #: "" outside of a durable job
-    number: int  #: counts the steps of the job from 1
-    #: a fencing token: it is higher each time that the step runs again, but need not begin at 1
-    attempt: int
-    key: str  #: an idempotency key: the same in all attempts of the step, and different for all other steps
+    job_id: str  #: "" outside of the cluster
+    number: int  #: counts the steps of a durable job from 1; 0 elsewhere
+    attempt: int  #: grows each time that the step runs again, but need not begin at 1, and goes back in a restore
+    #: an idempotency key of 32 characters: the same in all attempts of the step, also after a restore, and different
+    #: for all other steps
+    key: str
+    #: a fencing token below 2^53: higher each time that the step runs again, also after a restore; 0 outside of the
+    #: cluster
+    fence: int = 0
 
 
 def current_step() -> CurrentStep:
-    """Return the step in which this code runs. Elsewhere, as in a test, each call returns a new key."""
-    return _current or CurrentStep("", 0, 1, os.urandom(16).hex())
+    """Return the step in which this code runs. A task of an ordinary job counts as one step. Elsewhere, as in a
+    test, each call returns a new key."""
+    if _current is not None:
+        return _current
+    env = os.environ
+    if running.job is not None or "TIFLOW_JOB_KEY" not in env:
+        return CurrentStep("", 0, 1, os.urandom(16).hex())
+    key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], int(env["TIFLOW_INDEX"]))
+    return CurrentStep(env["TIFLOW_JOB_ID"], 0, int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]))
 
 
 def perform(
     function: Callable[..., Any],
     number: int,
+    path: str,
     pickled: bytes,
     inputs: Sequence[Step],
     retry_on: Any,
@@ -61,7 +74,8 @@ def perform(
             _drop_unpicklable(error)
             raise
 
-    _current = CurrentStep(os.environ.get("TIFLOW_JOB_ID", ""), number, attempt.number, f"{attempt.job_key}-{number}")
+    key = derive_key(attempt.job_key, path)
+    _current = CurrentStep(os.environ.get("TIFLOW_JOB_ID", ""), number, attempt.number, key, attempt.fence)
     try:
         encoded = calls.call(call, (), {}, TaskStopped, attempt.mask)
     finally:

@@ -15,6 +15,7 @@ from tiflow.client.durable.ledger import Ledger
 from tiflow.client.durable.perform import first_failure, perform, value_of
 from tiflow.errors import AlreadyExists, TaskStopped
 from tiflow.spec.failures import TryAgain, describe
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import GroupSpec, Millis
 from tiflow.spec.python import calls, running
 from tiflow.spec.python.running import Attempt, Process
@@ -86,7 +87,9 @@ class Replay:
         try:
             running.job, self._process.unwinds = None, True
             try:
-                outcome = perform(function, spec.number, pickled, inputs, retry_on, self._attempt, self._store)
+                outcome = perform(
+                    function, spec.number, spec.path, pickled, inputs, retry_on, self._attempt, self._store
+                )
             finally:
                 running.job, self._process.unwinds = self, False
         except TryAgain:
@@ -157,8 +160,10 @@ class Replay:
     def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int, retry_on: Any) -> None:
         kept, retried = self._store.keep(pickled), calls.dumps(retry_on) if retry_on else b""
         unsent.begin.append(spec)
-        unsent.items.append(Arguments(pickled=kept, step=spec.number, inputs=inputs, retry_on=retried))
-        self._unsent_bytes += len(kept) + len(retried) + 200
+        unsent.items.append(
+            Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs, retry_on=retried)
+        )
+        self._unsent_bytes += len(kept) + len(retried) + len(spec.name) + 200
         self._unsent_needs += len(spec.needs)
         self._unsent_steps += 1
 
@@ -185,7 +190,7 @@ class Replay:
         return StepFuture(spec.number)
 
     def _start(self, spec: StepSpec, function: Any, options: Mapping[str, Any], pickled: bytes) -> None:
-        id = f"{spec.name}-{self._attempt.job_key[:10]}-{spec.number}"
+        id = f"{spec.name}-{derive_key(self._attempt.job_key, spec.path)[:16]}"
         try:
             args, kwargs = data.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
             item = replace(data.job_arguments(args, kwargs, self._store.keep), is_child=True)

@@ -33,7 +33,7 @@ class Assignment(Struct, frozen=True):
     variables: dict[str, str] = {}  #: environment variables that the preparation has added
     gid: int = 0  #: further group that the tasks need; see `project_groups`
     failures: int = 0  #: earlier attempts that have failed
-    job_key: str = ""  #: of a durable job; the keys of its steps begin with it
+    job_key: str = ""  #: see `tiflow.spec.keys`
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

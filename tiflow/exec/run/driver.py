@@ -110,7 +110,7 @@ class Driver(ABC, Generic[P]):
         assignment = run.assignment
         variables = self._context.cluster.variables | assignment.variables
         if assignment.spec.cause:
-            variables |= event_variables(assignment.spec.cause, assignment.job_id, assignment.project)
+            variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
         return variables | identity_variables(run)
 
     def _describe_exit(self, exited: Exited) -> str:
@@ -143,7 +143,9 @@ def identity_variables(run: Run) -> dict[str, str]:
     return {
         "TIFLOW_JOB_ID": assignment.job_id,
         "TIFLOW_JOB_UID": str(assignment.job_uid),
+        "TIFLOW_JOB_KEY": assignment.job_key,
         "TIFLOW_GROUP": assignment.group,
         "TIFLOW_INDEX": str(run.start),
         "TIFLOW_ATTEMPT": str(assignment.attempt),
+        "TIFLOW_FENCE": str(assignment.placement),
     }

@@ -138,6 +138,7 @@ class WorkerProcess:
                 assignment.failures,
                 assignment.project,
                 assignment.job_key,
+                assignment.placement,
             )
         )
         self._send(body)

@@ -46,6 +46,7 @@ class Batch(Struct, array_like=True, frozen=True):
     failures: int = 0  #: see `Assignment`
     project: str = ""
     job_key: str = ""  #: see `Assignment`
+    placement: int = 0
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
@@ -106,7 +107,14 @@ class Functions:
             function = self._find(work.function)
         mask = batch.mask if batch.spec.secrets else None
         attempt = Attempt(
-            batch.spec, batch.attempt, batch.failures, batch.job_key, batch.project, batch.blob_dir, mask
+            batch.spec,
+            batch.attempt,
+            batch.failures,
+            batch.job_key,
+            batch.placement,
+            batch.project,
+            batch.blob_dir,
+            mask,
         )
         return (self._found.get(DURABLE) or self._find(DURABLE)), (self._process, attempt, function, item)
 

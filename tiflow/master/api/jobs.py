@@ -31,7 +31,6 @@ from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.apply.step_retry import repeated_steps
-from tiflow.sched.apply.steps import end_of
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
 from tiflow.sched.state.commands import (
@@ -283,7 +282,7 @@ class JobService:
         for uid in uids:  # it grows
             children = [step for step in repeated_steps(self._context.state, uid) if step.child_uid]
             for step in children:
-                with suppress(FailedPrecondition):  # the child has expired; the command explains what that means
+                with suppress(FailedPrecondition):  # the child has expired, so it begins again
                     await archive.unarchive(step.child_id, step.child_uid)
                 uids.append(step.child_uid)
 
@@ -372,7 +371,7 @@ class JobService:
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
         if request.only_end:
-            page = StepPage(tuple(filter(None, [end_of(state, job.uid)])))
+            page = StepPage(tuple(filter(None, [state.steps.of(job.uid).end])))
         else:
             page = step_page(state.steps.of(job.uid), request.start, request.limit)
         return replace(

@@ -90,6 +90,9 @@ class MirrorSource:
     def histories(self) -> tuple[History, ...]:
         return self._machine.state.histories
 
+    def origin(self) -> str:
+        return self._machine.state.origin
+
     def restart(self) -> None:
         state = self._machine.state
         self._changed_keys.update((uid, None) for uid in state.checkpoints.jobs if uid in state.job_ids)

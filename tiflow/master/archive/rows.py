@@ -64,6 +64,8 @@ def job_row(job: Job, groups: tuple[Group, ...]) -> JobRow:
         type=job_type(job),
         spec=b"",
         token=job.token,
+        job_key=job.key,
+        failures_reported=job.failures_reported,
         from_uid=job.from_uid,
         priority=job.spec.priority,
         total=sums.total + job.dropped,

@@ -18,6 +18,7 @@ from tiflow.config.master import MasterConfig
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
+from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
@@ -112,7 +113,8 @@ class Takeover:
                 f"the metadata database belongs to cluster {lost.cluster_id}, but this cluster was restoring jobs of "
                 f"cluster {state.restored_from}: another cluster has taken over the database; stop one of the two"
             )
-        await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor))
+        check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.newest_at_ms)
+        await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))
         history = History(self._engine, lost.cluster_id)
         ended = await asyncio.to_thread(history.submissions, state.limits.clients_max)
         for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):
@@ -146,23 +148,14 @@ class Takeover:
             why = f"its spec cannot be read ({error})" if row.spec else "the database had rejected its spec"
             log.error("job_cannot_continue", job_id=row.id, reason=why)
             return 0
-        note = "" if row.state == JobState.CANCELING else why_it_cannot_continue(spec)
-        command = RestoreJob(
-            lost.cluster_id,
-            lost.floor,
-            spec=spec,
-            token=row.token,
-            submitted_at_ms=row.submitted_at_ms,
-            paused=bool(note) or row.state in (JobState.PAUSING, JobState.PAUSED),
-            reason=note,
-        )
+        command = restore_command(row, spec, lost)
         try:
             await self._proposer.propose(command)
         except Rejected as error:
             log.error("job_cannot_continue", job_id=row.id, reason=str(error))
             return 0
-        if note:
-            log.error("job_cannot_continue", job_id=row.id, reason=note)
+        if command.reason:
+            log.error("job_cannot_continue", job_id=row.id, reason=command.reason)
         uid = self._machine.state.jobs[row.id].uid
         history = History(self._engine, lost.cluster_id)
         if not await self._copy_checkpoints(history, row.uid, uid) and row.from_uid:
@@ -178,6 +171,21 @@ class Takeover:
             await self._checkpoints.write(WriteCheckpoints(uid, COPIED, 0, tuple(page)))
             after_key = page[-1].key
         return bool(after_key)
+
+
+def restore_command(row: JobRow, spec: JobSpec, lost: LostCluster) -> RestoreJob:
+    note = "" if row.state == JobState.CANCELING else why_it_cannot_continue(spec)
+    return RestoreJob(
+        lost.cluster_id,
+        lost.floor,
+        spec=spec,
+        token=row.token,
+        submitted_at_ms=row.submitted_at_ms,
+        paused=bool(note) or row.state in (JobState.PAUSING, JobState.PAUSED),
+        reason=note,
+        key=row.job_key,
+        failures_reported=row.failures_reported,
+    )
 
 
 def why_it_cannot_continue(spec: JobSpec) -> str:

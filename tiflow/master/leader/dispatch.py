@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable, Iterable
-from hashlib import sha256
 from typing import TypeAlias
 
 import structlog
@@ -77,7 +76,7 @@ class Dispatcher:
             self._executors_of.setdefault(placement.uid, set()).add(session.executor_uid)
             try:
                 job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
-                if missing_secret(state, job, group, self.keys):
+                if missing_secret(state, job, group, self.keys) or predates_restore(state, placement):
                     self._term.spawn(self._faults.release_tasks(placement))
                     continue
                 message = assignment(state, placement, self._secrets.reveal, session.caller)
@@ -221,6 +220,11 @@ class Dispatcher:
         session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term.number, tasks=tasks)))
 
 
+def predates_restore(state: State, placement: Placement) -> bool:
+    """Whether the placement must not start: later attempts, with higher fencing tokens, may have been lost."""
+    return bool(state.histories) and placement.id < state.histories[-1].first_placement
+
+
 def interruption(job: Job, placement: Placement) -> str:
     """Return why a member of a framework job must stop and continue in another attempt; "": it need not."""
     if job.paused and job.spec.framework:
@@ -252,9 +256,8 @@ def assignment(
         attempt=placement.attempt,
         failures=placement.failures,
         project=job.spec.project,
+        job_key=job.key,
     )
-    if job.spec.durable:
-        message.job_key = sha256(f"{job.id} {job.submitted_at_ms} {job.token}".encode()).hexdigest()[:16]
     if placement.attempt == 1 and is_small(spec):
         message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
     if spec.secrets:

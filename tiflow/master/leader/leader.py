@@ -87,7 +87,7 @@ class Leader:
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
         reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
-        steps = StepRequests(term, self.watchers)
+        steps = StepRequests(term, self.watchers, archive)
         self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, archive)
 
     def wake(self) -> None:

@@ -33,6 +33,7 @@ from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.state.commands import PlaceTasks, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import room_max
+from tiflow.spec.keys import first_fence
 from tiflow.spec.views import Explanation
 
 TASKS_PER_PLAN_MAX = 10_000
@@ -62,6 +63,7 @@ class Placer:
         self._scans = ScanBudget()
         self._sampler = Sampler(term.sessions)
         self._paused_until_s = 0.0  #: see PAUSE_FACTOR
+        self._first_id = 0  #: the lowest id of a placement in this term; 0: not chosen yet
         self._lock = asyncio.Lock()  #: held from planning until dispatch, since each plan builds on the previous one
 
     @property
@@ -165,6 +167,10 @@ class Placer:
         """Commit a plan and dispatch its tasks. Return whether any task was placed."""
         if not command.places:
             return False
+        if not self._first_id:  # not before it is needed, because the clocks are compared when a term begins
+            self._first_id = first_fence(self._proposer.wall_ms())
+        if self._machine.state.next_placement < self._first_id:
+            command = replace(command, first_id=self._first_id)
         size, any_placed = PLACES_PER_ENTRY_MAX if self._is_large else len(command.places), False
         for at in range(0, len(command.places), size):
             # proposes the command; if a job makes `apply` fail, it fails only that job

@@ -3,13 +3,23 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from heapq import nsmallest
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
+from tiflow.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    NoSpace,
+    Rejected,
+    ResourceExhausted,
+    TiflowError,
+)
+from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.retry_defaults import with_retry_policy
@@ -23,8 +33,9 @@ from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.decoders import decoder
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, JobSpec
-from tiflow.spec.steps import NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest
+from tiflow.spec.steps import NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
 NO_SPACE_PAUSE_S = 1.0
@@ -37,7 +48,8 @@ _encode = msgpack.Encoder().encode
 class StepRequests:
     """Serves the requests of durable jobs during one term."""
 
-    def __init__(self, term: Term, watchers: Watchers) -> None:
+    def __init__(self, term: Term, watchers: Watchers, archive: Archive) -> None:
+        self._archive = archive
         self._term = term
         self._machine = term.machine
         self._proposer = term.proposer
@@ -77,6 +89,10 @@ class StepRequests:
             return _EXIT
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not durable")
+        if request.child and request.begin:
+            await self._unarchive_child(placement, request.begin[0], request.child)
+            if placement.id not in self._machine.state.placements:
+                return _EXIT
         if request.begin or request.outcome:
             await self._proposer.propose_internal(self._command(placement, call.index, request))
             state = self._machine.state
@@ -93,6 +109,18 @@ class StepRequests:
         if job.paused or session.draining or session.name in state.drains:
             return _EXIT  # between two steps, nothing is interrupted
         return _page(state.steps.of(uid).after(request.after))
+
+    async def _unarchive_child(self, placement: Placement, step: StepSpec, child: JobSpec) -> None:
+        """Return the job that has the key of this step to the state, so that its parent can adopt it."""
+        state = self._machine.state
+        uid = state.archived_jobs.uids.get(child.id)
+        if uid is None or step.number in state.steps.of(placement.uid).steps:
+            return
+        key = derive_key(state.jobs[placement.job_id].key, step.path)
+        archived = await self._archive.job(child.id, uid)
+        if archived is not None and archived.jobs[child.id].key == key:
+            with suppress(FailedPrecondition):  # it has just expired, so it begins again
+                await self._archive.unarchive(child.id, uid)
 
     def _command(self, placement: Placement, index: int, request: StepRequest) -> RecordSteps:
         state, group, child = self._machine.state, request.group, request.child

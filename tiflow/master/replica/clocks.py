@@ -17,7 +17,8 @@ from msgspec import Struct
 
 from tiflow.base.clock import Clock, proven_offset_ms
 from tiflow.base.values import OFFSET_MS_MAX
-from tiflow.errors import TiflowError
+from tiflow.config.master import MasterConfig
+from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
@@ -55,6 +56,17 @@ def correction_ms(offsets_ms: Sequence[int], masters: int) -> int:
     if ordered[-majority] > OFFSET_MS_MAX:
         return ordered[-majority]
     return ordered[majority - 1] if ordered[majority - 1] < -OFFSET_MS_MAX else 0
+
+
+def check_clock_for_restore(config: MasterConfig, now_ms: int, restored_ms: int) -> None:
+    """Raise FailedPrecondition if the clock is behind a time that the lost cluster has recorded. Fencing tokens
+    continue from the clock (`tiflow.spec.keys`), so they could go back."""
+    if now_ms < restored_ms and not config.restore_ignores_clock:
+        raise FailedPrecondition(
+            f"the clock of this master is {(restored_ms - now_ms) / 1_000:.1f} s behind the restored data, so "
+            "fencing tokens could go back; set the clock, or wait that long; if the clock of the lost cluster was "
+            "ahead, set restore-ignores-clock = true, and reset the fencing tokens that other systems have stored"
+        )
 
 
 class Clocks:

@@ -99,7 +99,7 @@ class Upgrade:
             reason = "a new cluster needs all its masters; start the missing ones"
             if (format := self._raft.format_of_all) is not None:
                 try:
-                    await self._proposer.propose_internal(SetFormat(format))
+                    await self._proposer.propose_internal(SetFormat(format, self._raft.cluster_id))
                 except NoSpace as error:
                     reason = str(error)
                 else:

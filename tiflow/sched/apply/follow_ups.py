@@ -12,6 +12,7 @@ from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
 
 NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id fits behind it
@@ -33,7 +34,11 @@ def follow_job(draft: Draft, job: Job) -> Job:
         job.started_at_ms,
         job.ended_at_ms,
     )
-    follow_up = _start(draft, spec, job, cause)
+    count = 1  # a job succeeds only once, however many retries that has taken
+    if status is JobState.FAILED:
+        count = job.failures_reported + 1
+        job = replace(job, failures_reported=count)
+    follow_up = _start(draft, spec, job, cause, derive_key(job.key, cause.state, count))
     draft.add_event(job.uid, JobEvent("follow-up", follow_up.refusal, job_id=follow_up.id))
     return replace(job, follow_up=follow_up)
 
@@ -47,10 +52,12 @@ def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
         return schedule
     error = schedule.note[: state.limits.error_chars_max]
     cause = Cause("NotStarted", error=error, schedule=schedule.name, ended_at_ms=state.wall_ms)
-    return replace(schedule, follow_up=_start(draft, schedule.spec.on_failure, schedule, cause))
+    run_key = derive_key(state.origin, schedule.spec.project, "run", schedule.name, schedule.last_at_ms)
+    key = derive_key(run_key, cause.state, 1)
+    return replace(schedule, follow_up=_start(draft, schedule.spec.on_failure, schedule, cause, key))
 
 
-def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause) -> FollowUp:
+def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key: str) -> FollowUp:
     """Quotas do not apply: a full quota may be what it reports, and it takes the place of the job that has ended."""
     state, limits, project = draft.state, draft.state.limits, owner.spec.project
     if project not in state.projects and project != DEFAULT_PROJECT:
@@ -65,7 +72,7 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause) -> 
     draft.revision = uid
     spec = replace(spec, id=id, project=project, groups=tuple(replace(one, cause=cause) for one in spec.groups))
     # no client has an empty token; the size of the whole spec is an upper bound that the leader has measured
-    job = Job(id, uid, spec, "", state.wall_ms, mod_revision=uid, spec_bytes=owner.spec_bytes)
+    job = Job(id, uid, spec, "", state.wall_ms, mod_revision=uid, spec_bytes=owner.spec_bytes, key=key)
     add_job(draft, with_deadlines(job, state.now_ms))
     return FollowUp(cause.state, id, uid)
 

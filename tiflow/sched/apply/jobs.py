@@ -35,6 +35,7 @@ from tiflow.sched.state.model import (
     job_state,
 )
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, Millis
 
 Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
@@ -55,7 +56,11 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
         return existing
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
-    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
+    if isinstance(command, TriggerSchedule):  # the id of the run has the time of the request, so a repeat changes it
+        key = derive_key(state.origin, spec.project, "trigger", command.name, token)
+    else:
+        key = derive_key(state.origin, spec.project, "job", spec.id, token)
+    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms, key)
     client, number = parse_token(token)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
@@ -75,7 +80,7 @@ def check_room(state: Tables, job_id: str, spec_bytes: int) -> None:
     check_specs(state, f"job {job_id}", spec_bytes)
 
 
-def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job:
+def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis, key: str) -> Job:
     """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
     raises."""
     state, limits = draft.state, draft.state.limits
@@ -101,6 +106,7 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
         submitted_at_ms=state.wall_ms,
         mod_revision=uid,
         spec_bytes=spec_bytes,
+        key=key,
     )
     job = with_deadlines(job, state.now_ms)
     add_job(draft, job)

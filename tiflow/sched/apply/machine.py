@@ -216,6 +216,7 @@ def _check_known(format: int) -> None:
 
 def _set_format(draft: Draft, command: SetFormat) -> None:
     draft.format = max(draft.format, command.format)
+    draft.origin = draft.origin or command.origin
 
 
 def _set_limits(draft: Draft, command: SetLimits) -> None:
@@ -226,7 +227,8 @@ def _mark_state(draft: Draft, _command: MarkState) -> None:
     mark = Mark(draft.state.revision, draft.state.digest)
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
     if draft.histories and not (newest := draft.histories[-1]).id:
-        draft.histories = (*draft.histories[:-1], replace(newest, id=f"{draft.state.wall_ms:x}"))
+        newest = replace(newest, id=f"{draft.state.wall_ms:x}", first_placement=draft.next_placement)
+        draft.histories = (*draft.histories[:-1], newest)
 
 
 def _apply_command(machine: Machine, command: AnyCommand) -> Reply:

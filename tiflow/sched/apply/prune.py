@@ -108,6 +108,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
                 "this cluster has jobs; only an empty cluster can take over the jobs of another one"
             )
         draft.restored_from, draft.revision = command.cluster_id, command.revision
+        draft.origin = command.origin
         draft.histories = History(command.cluster_id), History("", command.revision)
         return
     if state.restored_from != command.cluster_id:
@@ -128,6 +129,8 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         paused=command.paused,
         restore_note=command.reason,
         spec_bytes=command.spec_bytes,
+        key=command.key,
+        failures_reported=command.failures_reported,
     )
     add_job(draft, with_deadlines(job, state.now_ms), "restored")
     _restore_submission(draft, job.token, job.id, uid)

@@ -21,6 +21,7 @@ from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.sched.state.model import ArchivedJob, Job, Schedule
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, Millis
 
 PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
@@ -186,7 +187,8 @@ def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job |
         return None, RunOutcome("failed", detail=command.failure)
     try:
         spec, token = spec_of_run(schedule, command), f"{schedule.uid}/{command.at_ms}"
-        job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms)
+        key = derive_key(draft.state.origin, spec.project, "run", schedule.name, command.at_ms)
+        job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms, key)
     except Rejected as refusal:
         return None, RunOutcome("rejected", detail=str(refusal))
     if schedule.overlap == "replace":

@@ -1,7 +1,8 @@
 """Continues a durable job that has failed or was canceled, together with its children.
 
 Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
-its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again.
+its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again. So
+is the step of a child that was deleted or has expired: it starts from its beginning, with the same keys.
 """
 
 import math
@@ -13,7 +14,6 @@ from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply.jobs import with_deadlines
 from tiflow.sched.apply.pools import drop_groups
 from tiflow.sched.apply.projects import check_quotas
-from tiflow.sched.apply.steps import end_of
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -36,17 +36,22 @@ def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
     if job.done:
         raise FailedPrecondition(f"job {job.id} has finished; submit it again")
     check_quotas(state, job.spec)
+    continue_with_children(draft, job, command.token)
+    return draft.jobs[job.id]
+
+
+def continue_with_children(draft: Draft, job: Job, token: str) -> None:
     jobs = [job]
     for one in jobs:  # it grows
         if not one.ended_at_ms:
             raise FailedPrecondition(f"job {one.id} has not ended; retry job {job.id} when it has")
-        jobs += _continue(draft, one, command.token)
-    return draft.jobs[job.id]
+        jobs += _continue(draft, one, token)
 
 
 def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
     """Yield the steps of a job that a retry repeats."""
-    steps, last = state.steps.of(uid), end_of(state, uid)
+    steps = state.steps.of(uid)
+    last = steps.end
     has_raised = last and last.outcome and last.outcome.error
     kept = set(last.spec.needs) if last and has_raised and not last.spec.is_full else steps.steps
     timeouts = {number for number, one in steps.steps.items() if (one.spec.kind, one.spec.name) == (SLEEP, TIMEOUT)}
@@ -67,6 +72,7 @@ def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
 def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     """Return the children that must continue, too."""
     state, uid, children = draft.state, job.uid, []
+    gone: list[str] = []
     groups = state.groups_of(job)
     attempt = max(job.removed_attempt, *(group.attempts for group in groups))
     for step in repeated_steps(state, uid):
@@ -74,9 +80,8 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
         if not step.child_uid:
             draft.job_steps[uid, step.spec.number] = None
         elif (child := state.job_of(step.child_uid)) is None:
-            raise FailedPrecondition(
-                f"job {step.child_id}, a step of job {job.id}, was deleted or has expired; submit the job again"
-            )
+            draft.job_steps[uid, step.spec.number] = None
+            gone.append(step.child_id)
         else:
             draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))
             if child.closed:
@@ -94,4 +99,7 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     job = replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt, retry_token=token)
     draft.jobs[job.id] = with_deadlines(job, state.now_ms)
     draft.add_event(uid, JobEvent("retried"))
+    if gone:
+        warning = f"children that were deleted or have expired begin again, with the same keys: {', '.join(gone)}"
+        draft.add_event(uid, JobEvent("warning", warning[: state.limits.error_chars_max]))
     return children

@@ -10,15 +10,17 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
-from tiflow.sched.apply.jobs import close_job, find_job, start_job
+from tiflow.sched.apply.jobs import close_job, find_job, resume_job, start_job
 from tiflow.sched.apply.pools import drop_groups, insert_group
+from tiflow.sched.apply.step_retry import continue_with_children
 from tiflow.sched.apply.tasks import backoff_ms
-from tiflow.sched.state.commands import EndTimers, RecordSteps, SendSignal, SuspendJob
+from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import MASTER_GROUP, GroupSpec, decode_results
-from tiflow.spec.steps import ANY, END, SIGNAL, TIMED_OUT, Outcome, Step, StepSpec
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, decode_results
+from tiflow.spec.steps import ANY, SIGNAL, TIMED_OUT, Outcome, Step, StepSpec
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -47,10 +49,7 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
     elif command.group is not None:
         _begin_tasks(draft, job, command, command.group, placement.attempt)
     elif command.child is not None:
-        spec = replace(command.child, project=job.spec.project)
-        child = start_job(draft, spec, command.spec_bytes, f"{uid}/{draft.state.revision}", draft.state.now_ms)
-        draft.jobs[child.id] = replace(draft.jobs[child.id], parent=(uid, first.number))
-        _add(draft, uid, first, 1, child_uid=child.uid, child_id=child.id)
+        _begin_child(draft, job, first, replace(command.child, project=job.spec.project), command.spec_bytes)
     else:
         _add(draft, uid, first, placement.attempt)
         signals = draft.state.steps.of(uid).signals.values() if first.kind == SIGNAL else ()
@@ -60,6 +59,34 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
             _time_out(draft, uid, first.number)
     if placement.failures or placement.lost_on:  # a job that makes progress may survive any number of faults
         draft.placements[placement.id] = replace(placement, failures=0, lost_on=())
+
+
+def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_bytes: int) -> None:
+    """Start a child, or adopt the job that has its key. That job exists if the parent has begun again without its
+    steps: after a rebuild from the metadata database, or because it had expired when its own parent was retried.
+    The arguments may differ this time. A job that has run with other arguments would return a wrong result, so it
+    counts as another job with the same id."""
+    state, key = draft.state, derive_key(parent.key, step.path)
+    token = f"{parent.uid}/{state.revision}"
+    child = state.jobs.get(spec.id)
+    if child is None or child.key != key or (child.started_at_ms and not _has_same_arguments(child.spec, spec)):
+        child = start_job(draft, spec, spec_bytes, token, state.now_ms, key)
+    elif child.restore_note:
+        resume_job(draft, ResumeJob(child.id, child.uid))
+    if child.ended_at_ms and not child.done:
+        continue_with_children(draft, child, token)
+    child = replace(draft.jobs.get(child.id, child), parent=(parent.uid, step.number))
+    if not child.started_at_ms:
+        master = replace(child.spec.groups[0], items=spec.groups[0].items, attachments=spec.groups[0].attachments)
+        child = replace(child, spec=replace(child.spec, groups=(master,)), spec_bytes=spec_bytes)
+    draft.jobs[child.id] = child
+    _add(draft, parent.uid, step, 1, child_uid=child.uid, child_id=child.id)
+    if child.ended_at_ms:
+        end_in_parent(draft, child)
+
+
+def _has_same_arguments(one: JobSpec, other: JobSpec) -> bool:
+    return one.groups[0].items == other.groups[0].items
 
 
 def _add(draft: Draft, uid: int, spec: StepSpec, attempt: int, **fields: int | str) -> Step:
@@ -241,17 +268,9 @@ def end_in_parent(draft: Draft, job: Job) -> None:
     parent, step = draft.job(uid), draft.step(uid, number)
     if parent is None or step is None or step.child_uid != job.uid:
         return
-    last = end_of(draft.state, job.uid)
+    last = draft.state.steps.of(job.uid).end
     if last is not None and last.outcome is not None and not (job.cancel_requested and last.outcome.error):
         end_step(draft, uid, number, last.outcome)
     elif not parent.closed:  # else a retry of the parent continues it
         error = f"job {job.id} has failed: {job.failure}" if job.failure else f"job {job.id} was canceled"
         end_step(draft, uid, number, Outcome.of_error(error))
-
-
-def end_of(state: Tables, uid: int) -> Step | None:
-    """Return the step END of a job. Only timers end after it."""
-    for step in reversed(state.steps.of(uid).steps.values()):
-        if step.spec.kind == END:
-            return step
-    return None

@@ -28,6 +28,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     of_project: dict[str, int] = {}
     limits = _Limits(state)
     accepted = []
+    draft.next_placement = max(draft.next_placement, command.first_id)
     for place in _with_uid(state, command):
         executor = state.executors.get(place.executor)
         group = draft.group((place.uid, place.group))

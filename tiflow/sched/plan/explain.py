@@ -95,7 +95,7 @@ def _explain_placing(
 def with_job(state: State, command: SubmitJob) -> State:
     """Return a state with the executors and projects of this one, and only the new job. Raises Rejected."""
     draft, scratch = Draft(state), State()
-    start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms)
+    start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms, key="")
     scratch.commit(draft)
     for table in (
         "access",

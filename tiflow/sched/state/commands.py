@@ -142,6 +142,7 @@ class PlaceTasks(Record, frozen=True, tag=6):
     places: tuple[Place, ...]
     job_id: str = ""  #: set if the same log entry submits the job (with `token`); the places then have uid 0
     token: str = ""
+    first_id: int = 0  #: no placement gets a lower id from now on, see `keys.first_fence`
 
 
 class TaskEvent(Record, frozen=True):
@@ -343,6 +344,7 @@ class SetFormat(Record, frozen=True, tag=20):
     master that does not understand it stops. Idempotent: ignored if the format is lower than the current one."""
 
     format: int
+    origin: str = ""  #: see `State.origin`; ignored if the cluster has one
 
 
 class SetLimits(Record, frozen=True, tag=32):
@@ -462,6 +464,9 @@ class RestoreJob(Record, frozen=True, tag=26):
     reason: str = ""  #: why the job cannot simply continue; see `Job.restore_note`
     #: in further commands without `spec`: token, id and uid of jobs that have ended, the oldest first
     ended: tuple[tuple[str, str, int], ...] = ()
+    origin: str = ""  #: in the first command: `State.origin` of the lost cluster
+    key: str = ""  #: as in `Job`, like the next one
+    failures_reported: int = 0
 
 
 class StartWorkers(Record, frozen=True, tag=27):

@@ -148,13 +148,15 @@ class Job(Record, frozen=True):
     #: placements of the job master with a lower id were made before the newest UpdateJob
     outdated_below: int = 0
     #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
-    #: repeat: they fence messages, checkpoints and writes to other systems
+    #: repeat: they fence messages and checkpoints
     removed_attempt: int = 0
     unarchived: bool = False  #: whether the archive has an older version
     expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
     restore_note: str = ""  #: why the restore from the metadata database has paused the job; "": it has not
     follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
     parent: tuple[int, int] | None = None  #: uid of the durable job and its step that this is
+    key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
+    failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
 
     @property
     def takes_groups(self) -> bool:
@@ -246,7 +248,7 @@ class Placement(Record, frozen=True):
     Invariants: `started` is a subset of `left`, and `left` is not empty.
     """
 
-    id: int
+    id: int  #: also the fencing token of its tasks, see `tiflow.spec.keys`
     uid: int  #: uid of the job
     job_id: str
     group: str
@@ -647,6 +649,7 @@ class History(Record, frozen=True):
     id: str  #: "" until the next `MarkState`: two restores of one backup must differ, but not their masters
     after: int = 0  #: its jobs have greater uids than this
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
+    first_placement: int = 0  #: placements with lower ids were made before the restore
 
 
 class Submission(Record, frozen=True):

@@ -73,6 +73,7 @@ class Values:
     format: int = 1  #: the format that all masters support
     limits: ClusterLimits = ClusterLimits()
     next_placement: int = 1  #: id of the next placement
+    origin: str = ""  #: id of the cluster at its creation. Every restore keeps it, because all keys derive from it
     hold: Hold | None = None  #: the current hold; None: there is none
     access: Access = NO_ACCESS  #: tokens, revocations and secrets
     marks: tuple[Mark, ...] = ()  #: digests at the revisions where the masters compare them, oldest first

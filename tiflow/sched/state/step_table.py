@@ -10,7 +10,7 @@ from msgspec.structs import force_setattr
 
 from tiflow.sched.state.model import Signal
 from tiflow.spec.model import Blob, JobSpec, Millis
-from tiflow.spec.steps import Step
+from tiflow.spec.steps import END, Step
 
 RECORD_BYTES = 200  #: what a step or a signal counts apart from its data; a part of the format
 
@@ -29,6 +29,11 @@ class JobSteps(Struct):
     def order(self) -> int:
         """That of the newest change."""
         return next(reversed(self.steps.values())).order if self.steps else 0
+
+    @property
+    def end(self) -> Step | None:
+        """The step END. Only timers end after it."""
+        return next((step for step in reversed(self.steps.values()) if step.spec.kind == END), None)
 
     def after(self, order: int) -> list[Step]:
         """Return the steps that have begun or ended since, oldest first."""
