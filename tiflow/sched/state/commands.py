@@ -142,6 +142,7 @@ class PlaceTasks(Record, frozen=True, tag=6):
     places: tuple[Place, ...]
     job_id: str = ""  #: set if the same log entry submits the job (with `token`); the places then have uid 0
     token: str = ""
+    first_id: int = 0  #: no placement gets a lower id from now on, see `keys.first_fence`
 
 
 class TaskEvent(Record, frozen=True):
@@ -176,7 +177,8 @@ class TaskEvents(Record, frozen=True, tag=7):
 class RerunLost(Record, frozen=True, tag=8):
     """Handle the loss of a result whose executor is gone: the task runs again, or it fails together with its job,
     depending on `on_lost_result` of the job. Idempotent by `row`, the number of the result row. Ignored while that
-    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there."""
+    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there.
+    Ignored for a job that has ended, unless it `is_retry`."""
 
     uid: int
     row: int
@@ -185,6 +187,8 @@ class RerunLost(Record, frozen=True, tag=8):
     others_from: int = -1  #: first row of other results of that executor whose tasks run again, too; -1: none
     #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
     files_stop: int = 0
+    is_retry: bool = False  #: whether a user has asked for the task to run again, and has not merely read its result
+    by: str = ""
 
 
 class PauseJob(Record, frozen=True, tag=9):
@@ -343,6 +347,7 @@ class SetFormat(Record, frozen=True, tag=20):
     master that does not understand it stops. Idempotent: ignored if the format is lower than the current one."""
 
     format: int
+    origin: str = ""  #: see `State.origin`; ignored if the cluster has one
 
 
 class SetLimits(Record, frozen=True, tag=32):
@@ -462,6 +467,9 @@ class RestoreJob(Record, frozen=True, tag=26):
     reason: str = ""  #: why the job cannot simply continue; see `Job.restore_note`
     #: in further commands without `spec`: token, id and uid of jobs that have ended, the oldest first
     ended: tuple[tuple[str, str, int], ...] = ()
+    origin: str = ""  #: in the first command: `State.origin` of the lost cluster
+    key: str = ""  #: as in `Job`, like the next one
+    failures_reported: int = 0
 
 
 class StartWorkers(Record, frozen=True, tag=27):
