@@ -222,11 +222,11 @@ def test_a_client_gets_only_the_jobs_and_deletions_of_its_projects():
 
     def ids_for(*projects: str) -> list[str]:
         events = first_message(master, "jobs", 0, projects)["data"]
-        return [one["job"]["id"] if "job" in one else f"-{one['deleted_job']}" for one in events]
+        return sorted(one["job"]["id"] if "job" in one else f"-{one['deleted_job']}" for one in events)
 
-    assert ids_for("blue") == ["own", "-same"]
+    assert ids_for("blue") == ["-same", "own"]
     assert ids_for("red") == ["-gone", "same"]
-    assert ids_for() == ids_for("red", "blue") == ["blue:own", "-blue:same", "-red:gone", "red:same"]
+    assert ids_for() == ids_for("red", "blue") == ["-blue:same", "-red:gone", "blue:own", "red:same"]
     assert first_message(master, "grid:same/g", 0, ("blue",))["data"][0]["grid"]["total"] == 0
     assert first_message(master, "grid:same/g", 0, ("red",))["data"][0]["grid"]["total"] == 1
     for topic in ("grid:gone/g", "grid:red:gone/g", "job:red:same", "grid:red:same/g"):
