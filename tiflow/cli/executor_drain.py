@@ -30,7 +30,7 @@ SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results 
 @click.argument("names", nargs=-1, type=EXECUTOR, metavar="[NAME]...")
 @label_option
 @click.option("--deadline", metavar="DURATION", help="Move tasks that still run after this time, for example 10m.")
-@click.option("--wait", is_flag=True, help="Wait until no task is left on the executors.")
+@click.option("--wait", is_flag=True, help="Wait until the tasks have ended and the data is copied.")
 @dry_run_option
 def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, wait: bool, dry_run: bool) -> int:
     """Drain executors: schedule no new tasks on them.
@@ -118,17 +118,20 @@ def _select(names: Sequence[str], labels: tuple[str, ...], *, with_gone: bool) -
 
 
 def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, ExecutorInfo]":
-    """Return the executors when they run no tasks. One that is no longer listed runs none."""
+    """Return the executors when they run no tasks and their blobs are safe elsewhere. One that is no longer listed
+    has neither."""
     from msgspec.structs import replace
 
     from tiflow.spec.executors import by_name
 
     if running := sum(one.running for one in drained.values()):
         note(f"waiting for running tasks: {running}; Ctrl-C ends the wait, but not the drain")
-    while any(one.running for one in drained.values()):
+    if blobs := sum(one.blobs_left for one in drained.values()):
+        note(f"waiting until other machines with room have copied data of jobs (blobs: {blobs})")
+    while any(one.running or one.blobs_left for one in drained.values()):
         time.sleep(POLL_S)
         listed = by_name(client.executors())
-        drained = {name: listed.get(name) or replace(one, running=0) for name, one in drained.items()}
+        drained = {name: listed.get(name) or replace(one, running=0, blobs_left=0) for name, one in drained.items()}
     return drained
 
 

@@ -157,6 +157,8 @@ def log_(name: str, tail: int | None) -> None:
 def describe(info: "ExecutorInfo") -> str:
     """Return the state of an executor, with all that is special about it."""
     left = f" ({span(info.drain_left_ms / 1_000)} left)" if info.drain_left_ms and info.running else ""
+    if info.blobs_left and not info.running:
+        left = f" (blobs left to copy: {info.blobs_left})"
     return ", ".join([info.state + left, *_conditions(info).values()])
 
 

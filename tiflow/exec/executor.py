@@ -106,7 +106,6 @@ class Executor:
 
     async def run(self) -> None:
         context = self._context
-        await self._blobs.store.open()
         context.guardian.attach(self._runner.handle_event, self._restart_without_guardian)
         await context.guardian.pids()  # on a busy machine, one that is still starting would be killed as unresponsive
         self._set_up_loop()

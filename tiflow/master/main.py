@@ -141,6 +141,8 @@ class _Master:
         blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve_bytes)
         blob_store = Store(f"master {config.name}", blob_files)
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
+        self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
+        raft.on_applied(self._join_history)
         storage = StorageService(replica, copy, directory, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
@@ -181,7 +183,8 @@ class _Master:
         stack.push_async_callback(context.raft.stop)
         self._upgrade_timer.update()
         self._services.storage.open()
-        await self._holder.store.open()
+        if context.state.revision:
+            self._join_history()
         stack.push_async_callback(self._services.read_relay.channels.close)
         stack.push_async_callback(context.channels.close)
         await stack.enter_async_context(self._servers.serve_grpc(server))
@@ -225,6 +228,12 @@ class _Master:
         yield credentials.watch_callers(context, self._requests)
         yield credentials.keep_files(context, self._requests)
         yield interpreter.collect_garbage()
+
+    def _join_history(self) -> None:
+        """Tell the store of blobs the histories of the cluster, once a restored cluster has named its own."""
+        lineage = [history.id for history in self.context.state.lineage(self.context.raft.cluster_id)]
+        if lineage[-1]:
+            self._holder.store.join(lineage)
 
     async def _raise_fatal_error(self) -> None:
         await asyncio.shield(self.context.raft.fatal)

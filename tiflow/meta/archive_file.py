@@ -16,16 +16,18 @@ from typing import Any, Final
 
 import sqlalchemy as sa
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from tiflow.meta import schema
 from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
 from tiflow.meta.queries import History
 from tiflow.meta.records import EventRow
 from tiflow.meta.tables import JOB_EVENTS, JOBS
-from tiflow.meta.writer import chunks
+from tiflow.meta.writer import chunks, delete_rows
+from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import ArchivedJob, JobState
-from tiflow.spec.model import Millis
+from tiflow.spec.blobs import Key
+from tiflow.spec.model import Blob, Millis
 
 FILE_NAME: Final = "archive.db"
 #: The horizon stays at least this many changes behind the position. It moves in steps of this size, so that it rarely
@@ -40,6 +42,19 @@ EXTENT = sa.Table(
     sa.Column("position", sa.BigInteger, nullable=False),
     sa.Column("horizon", sa.BigInteger, nullable=False),
     sa.Column("size_bytes", sa.BigInteger, nullable=False),
+    sa.Column("lost_at_ms", sa.BigInteger, nullable=False),
+)
+#: The blobs of each archived job (`JobRecord.blobs`). Rows are sorted by blob, because the leader reads them so.
+JOB_BLOBS = sa.Table(
+    "job_blobs",
+    OWN_TABLES,
+    sa.Column("project", sa.String, primary_key=True),
+    sa.Column("sha256", sa.String, primary_key=True),
+    sa.Column("size_bytes", sa.BigInteger, primary_key=True),
+    sa.Column("use", sa.Integer, primary_key=True),
+    sa.Column("uid", sa.BigInteger, primary_key=True, index=True),
+    sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
+    sqlite_with_rowid=False,
 )
 CHANGES = sa.Table(
     "changes",
@@ -59,6 +74,7 @@ class Page(Struct, frozen=True):
     to: int
     changes: tuple[tuple[int, JobRecord], ...] = ()  #: with their numbers, ascending
     horizon: int = 0  #: of the archive from which the page was read
+    lost_at_ms: Millis = 0  #: likewise
 
 
 class Extent(Struct, frozen=True):
@@ -67,6 +83,7 @@ class Extent(Struct, frozen=True):
     position: int = 0  #: the number of its last change
     horizon: int = 0  #: all jobs that were removed up to this change are gone, and their changes are not listed
     size_bytes: int = 0  #: the sum of `JobRow.archived_bytes`
+    lost_at_ms: Millis = 0  #: jobs that ended up to this time may be missing, because no master had them; 0: none
 
     def can_take(self, page: Page) -> bool:
         """Whether the source of the page still lists all removals that this archive needs."""
@@ -101,12 +118,14 @@ class ArchiveFile:
             old = _extent(connection)
             replaced_bytes = _size_of(connection, uids)
             write_records(connection, (record for _, record in page.changes))
+            _write_blobs(connection, [record for _, record in page.changes])
             if page.changes:
                 connection.execute(CHANGES.insert(), [_change_row(*change) for change in page.changes])
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
                 _drop_changes_of_removed_jobs(connection, horizon)
-            new = Extent(page.to, horizon, old.size_bytes - replaced_bytes + _size_of(connection, uids))
+            size_bytes = old.size_bytes - replaced_bytes + _size_of(connection, uids)
+            new = Extent(page.to, horizon, size_bytes, max(old.lost_at_ms, page.lost_at_ms))
             connection.execute(EXTENT.delete())
             connection.execute(EXTENT.insert(), asdict(new))
         return new
@@ -118,15 +137,24 @@ class ArchiveFile:
             connection.exec_driver_sql("BEGIN")  # all queries see the same version
             rows = connection.execute(query.order_by(CHANGES.c.number).limit(PAGE_JOBS)).all()
             changes = tuple(_read_changes(connection, rows))
-            horizon = _extent(connection).horizon
+            extent = _extent(connection)
         is_last = len(changes) == len(rows) and len(rows) < PAGE_JOBS
-        return Page(after, until if is_last else changes[-1][0], changes, horizon)
+        return Page(after, until if is_last else changes[-1][0], changes, extent.horizon, extent.lost_at_ms)
 
     def records(self, uids: Sequence[int]) -> list[JobRecord]:
         """Return the records of the first of these jobs, as many as make a page."""
         with self._engine.connect() as connection:
             connection.exec_driver_sql("BEGIN")
             return read_records(connection, uids)
+
+    def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
+        """Return all results, and the other blobs of the jobs that ended after a time. Each blob is listed once for
+        each of its uses, with the end of the last job that has this use."""
+        columns = JOB_BLOBS.c.project, JOB_BLOBS.c.sha256, JOB_BLOBS.c.size_bytes, JOB_BLOBS.c.use
+        query = sa.select(*columns, sa.func.max(JOB_BLOBS.c.ended_at_ms).label("ended_at_ms")).group_by(*columns)
+        query = query.where((JOB_BLOBS.c.use == Use.RESULT) | (JOB_BLOBS.c.ended_at_ms > ended_after_ms))
+        with self._engine.connect() as connection:
+            return [(_key_of(row), Use(row.use), row.ended_at_ms) for row in connection.execute(query)]
 
     def expirable(
         self, ended_before_ms: Millis, size_bytes_max: int, kept: Container[int], limit: int
@@ -191,6 +219,20 @@ def _size_of(connection: sa.Connection, uids: set[int]) -> int:
     return sum(connection.scalar(total.where(JOBS.c.uid.in_(part))) or 0 for part in chunks(uids))
 
 
+def _write_blobs(connection: sa.Connection, records: Sequence[JobRecord]) -> None:
+    newest = {record.uid: record for record in records if record.job is not None or record.deleted}
+    delete_rows(connection, (JOB_BLOBS,), newest)
+    for uid, record in newest.items():
+        if record.job is not None and record.blobs:
+            job = {"uid": uid, "ended_at_ms": record.job.ended_at_ms}
+            rows = [job | key.blob._asdict() | {"project": key.project, "use": use} for key, use in record.blobs]
+            connection.execute(JOB_BLOBS.insert(), rows)
+
+
+def _key_of(row: Any) -> Key:
+    return Key(row.project, Blob(row.sha256, row.size_bytes))
+
+
 def _drop_changes_of_removed_jobs(connection: sa.Connection, horizon: int) -> None:
     has_no_rows = [~sa.exists().where(table.c.uid == CHANGES.c.uid) for table in (JOBS, JOB_EVENTS)]
     connection.execute(CHANGES.delete().where(CHANGES.c.number <= horizon, *has_no_rows))
@@ -205,14 +247,18 @@ def _change_row(number: int, record: JobRecord) -> dict[str, int | None]:
 
 def _read_changes(connection: sa.Connection, rows: Sequence[Any]) -> Iterator[tuple[int, JobRecord]]:
     """Yield number and record of the first of these rows of CHANGES, as many as make a page."""
-    jobs = iter(read_records(connection, [row.uid for row in rows if row.first is None]))
+    records = read_records(connection, [row.uid for row in rows if row.first is None])
+    jobs = iter(records)
+    blobs: dict[int, list[tuple[Key, Use]]] = {record.uid: [] for record in records}
+    for row in connection.execute(sa.select(JOB_BLOBS).where(JOB_BLOBS.c.uid.in_(list(blobs)))):
+        blobs[row.uid].append((_key_of(row), Use(row.use)))
     events = sa.select(JOB_EVENTS).order_by(*JOB_EVENTS.primary_key)
     for row in rows:
         if row.first is not None:
             query = events.where(JOB_EVENTS.c.uid == row.uid, JOB_EVENTS.c.revision.between(row.first, row.last))
             yield row.number, JobRecord(row.uid, events=tuple(EventRow(*one) for one in connection.execute(query)))
         elif (record := next(jobs, None)) is not None:
-            yield row.number, record
+            yield row.number, replace(record, blobs=tuple(sorted(blobs[record.uid])))
         else:
             return
 

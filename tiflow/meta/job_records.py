@@ -12,7 +12,9 @@ from msgspec.structs import asdict
 from tiflow.meta.records import EventRow, JobRow
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOBS, TABLES_OF_A_JOB
 from tiflow.meta.writer import checkpoint_row, delete_rows, read_archives, write_archives, write_rows
+from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import Saved
+from tiflow.spec.blobs import Key
 
 PAGE_JOBS: Final = 200
 PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size
@@ -28,6 +30,7 @@ class JobRecord(Struct, frozen=True, omit_defaults=True):
     body: bytes = b""  #: see JOB_ARCHIVES
     checkpoints: tuple[Saved, ...] = ()  #: with their values
     deleted: bool = False
+    blobs: tuple[tuple[Key, Use], ...] = ()  #: of `job`. Only the archive of the masters stores them
 
 
 def read_records(connection: sa.Connection, uids: Sequence[int]) -> list[JobRecord]:

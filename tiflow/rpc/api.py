@@ -935,13 +935,15 @@ class ReportBlobs(Request[Orders], frozen=True):
     right = Right(also=(EXECUTOR,))
     reads = True
     holder: Text
+    history: Name  #: to which the blobs belong; the leader of another history refuses the report
     series: Name  #: drawn for the first report, which begins with an empty store
     is_first: bool = False
     machine: Annotated[str, Meta(max_length=64)] = ""
-    added: Annotated[tuple[tuple[Key, Count], ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()  #: see `Orders`
+    added: Annotated[tuple[Key, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
     removed: Annotated[tuple[Key, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
     lacks_bytes: Count = 0  #: disk space that the holder needs
     is_leaving: bool = False
+    awaits_copies: bool = False  #: see `Orders.awaited_copies`
 
 
 class HolderRequest(Request[Reply], frozen=True):

@@ -75,6 +75,6 @@ class Orders(Struct, frozen=True):
     is_known: bool = True  #: false: the holder must report all its blobs
     interval_ms: int = 1_000  #: until the next report
     remove: tuple[Key, ...] = ()
-    #: blobs of archived jobs, and until when they are kept. Holders remember that for later leaders
-    keep_until_ms: tuple[tuple[Key, int], ...] = ()
-    last_copies: int = 0  #: for a holder that is leaving: the number of needed blobs that no other holder has
+    #: if the holder has asked: the number of blobs that need further copies before it may leave. For a master
+    #: that has started: before the next master may be replaced
+    awaited_copies: int = 0

@@ -9,6 +9,7 @@ from tiflow.spec.model import Millis
 STATUSES: Final = ("fail", "warn", "unknown", "ok")  #: the worst first
 FAIL, WARN, UNKNOWN, OK = STATUSES
 NO_MEMORY_CONTROLLER: Final = "the memory controller is missing"
+HISTORIES_MAX: Final = 20
 
 
 class HostInfo(Struct, frozen=True, omit_defaults=True):
@@ -28,6 +29,7 @@ class HostInfo(Struct, frozen=True, omit_defaults=True):
     cgroups: str | None = None  #: "on", "off" by its settings, or why tasks have no cgroups
     certificate_end_ms: Millis | None = None  #: of its certificate or its CA
     certificate_is_due: bool = False  #: whether the renewal is overdue
+    set_aside: tuple[str, ...] = ()  #: ids of up to HISTORIES_MAX other histories whose data is in its data directory
     settings: dict[str, Any] | None = None  #: without secrets; only for administrators
     log: str | None = None  #: the end of its own log; only for administrators
 
@@ -36,7 +38,7 @@ class Finding(Struct, frozen=True):
     """The result of one check, for all processes that have the same result."""
 
     #: connection, credentials, quorum, peers, executors, metadata, backup, versions, security, clock, disk, fsync,
-    #: certificate, open-files, cgroups, ports or machines
+    #: certificate, open-files, cgroups, set-aside, ports or machines
     check: str
     status: str  #: ok, warn, fail or unknown
     kind: str  #: cluster, master, executor, client, or machine (the one on which the check runs)

@@ -376,7 +376,7 @@ class ExecutorInfo(Struct, frozen=True):
     uid: str  #: unique id, which the executor keeps in its data directory
     name: str  #: name of the executor
     address: str  #: address, as ``host:port``
-    state: str  #: alive, draining, drained (no task is left on it) or gone
+    state: str  #: alive, draining, drained (it has no tasks, and its data is safe elsewhere) or gone
     connected: bool = True  #: whether the executor has a session with the leader
     slots: int = 1  #: tasks that run at the same time
     running: int = 0  #: tasks that are placed on the executor
@@ -403,6 +403,7 @@ class ExecutorInfo(Struct, frozen=True):
     #: attempts that failed there in the last hour, as far as the master has seen them; None if unknown
     failed_last_hour: int | None = None
     data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
+    blobs_left: int = 0  #: while it is draining: the number of its blobs that other machines have yet to copy
 
 
 class PeerInfo(Struct, frozen=True):

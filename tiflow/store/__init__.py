@@ -5,7 +5,10 @@ holder, and the leader (`tiflow.master.blobs`) lets a holder on another machine 
 blobs that their tasks need from other holders, directly or through a master.
 
 Holders report which blobs they have, and remove the blobs that the leader names. None of this is in the Raft log. A
-new leader learns it from the holders, from the clients and from the specs of the jobs.
+new leader learns it from the holders, from the clients and from its jobs.
+
+A store has the blobs of one history of one cluster at a time. Those of other histories are set aside: they stay on
+the disk, but are neither reported nor removed (see `files`).
 
 The modules, from the network down to the disk:
 

@@ -1,7 +1,11 @@
 """The blobs on the disk of a holder. Methods block, and raise OSError.
 
-    <root>/<project>.<secret>/<sha256>     a complete blob. Its mtime says until when an archived job keeps it
-    <root>/<project>.<secret>/….tmp        one that is arriving
+    <root>/<project>.<secret>.<history>/<sha256>     a complete blob
+    <root>/<project>.<secret>.<history>/….tmp        one that is arriving
+
+Each directory belongs to one history of one cluster (`sched.state.model.History`), and only that history uses and
+removes its files. A restored cluster gets hard links to the blobs of the histories from which it descends. A restore
+writes directories whose history is empty; they belong to the first history that opens the store.
 
 Tasks read these files. They cannot list the root, and are told only the directory of their own project.
 """
@@ -9,7 +13,9 @@ Tasks read these files. They cannot list the root, and are told only the directo
 import hashlib
 import os
 import re
+import shutil
 import threading
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -49,7 +55,6 @@ class Incoming:
                 if self.offset > size or self._hash.hexdigest() != self._blob.sha256:
                     raise Damaged
                 os.fchmod(file.fileno(), 0o444)
-                os.utime(file.fileno(), (0, 0))
                 os.fsync(file.fileno())
                 os.rename(self._draft, self._path)
                 self.is_complete = True
@@ -61,28 +66,70 @@ class Incoming:
             os.unlink(self._path if self.is_complete else self._draft)
 
 
+def histories_in(root: str) -> set[str]:
+    """Return the ids of the histories that have blobs below `root`."""
+    found = set()
+    for _, history, path in _directories(root):
+        with suppress(OSError), os.scandir(path) as files:  # an operator may be removing it
+            if history and any(files):
+                found.add(history)
+    return found
+
+
+def _directories(root: str) -> list[tuple[str, str, Path]]:
+    """Return the project, the history and the path of each directory."""
+    found = []
+    for path in Path(root).glob("*.*.*"):
+        project, _, history = path.name.rsplit(".", 2)
+        found.append((project, history, path))
+    return found
+
+
 class BlobFiles:
     """The files below `root`. `reserve_bytes`: free space below which the process stops working."""
 
     def __init__(self, root: str, reserve_bytes: int) -> None:
         self.root = root
         self._reserve_bytes = reserve_bytes
+        self._history = ""
         self._directories: dict[str, str] = {}  #: by project
-        self._making = threading.Lock()
+        self._making = threading.RLock()
 
-    def open(self) -> dict[Key, int]:
-        """Remove incomplete files. Return the blobs, and until when archived jobs keep them."""
-        found = {}
-        for directory in Path(self.root).glob("*.*"):
-            project = directory.name.rpartition(".")[0]
-            self._directories[project] = str(directory)
-            for path in directory.iterdir():
+    def open(self, lineage: Sequence[str]) -> set[Key]:
+        """Use the directories of the last of these histories, which inherits the blobs of the others. Remove its
+        incomplete files, and return its blobs. After an error or a crash, it can be called again."""
+        with self._making:  # a canceled call may still be running in another thread
+            return self._open(lineage)
+
+    def _open(self, lineage: Sequence[str]) -> set[Key]:
+        directories = _directories(self.root)
+        self._history = lineage[-1]
+        self._directories = {project: str(path) for project, owner, path in directories if owner == self._history}
+        for project, owner, path in directories:
+            if not owner or owner in lineage[:-1]:
+                self._inherit(project, path)
+            if not owner:
+                shutil.rmtree(path)
+        found = set()
+        for project, directory in self._directories.items():
+            for path in Path(directory).iterdir():
                 if _is_digest(path.name):
-                    status = path.stat()
-                    found[Key(project, Blob(path.name, status.st_size))] = max(0, status.st_mtime_ns // 10**6)
+                    found.add(Key(project, Blob(path.name, path.stat().st_size)))
                 else:
                     path.unlink()
         return found
+
+    def _inherit(self, project: str, source: Path) -> None:
+        self.make_directory(project)
+        for name in filter(_is_digest, os.listdir(source)):
+            with suppress(FileExistsError):
+                os.link(source / name, f"{self._directories[project]}/{name}")
+        sync_directory(self._directories[project])
+
+    def find(self, key: Key) -> str | None:
+        """Return the path of a blob in the directory of any history. The store need not be open."""
+        paths = Path(self.root).glob(f"{key.project}.{'?' * 32}.*/{key.blob.sha256}")
+        return next(map(str, paths), None)
 
     def directory(self, project: str) -> str:
         """Return the directory of a project; "" before `make_directory`. This does not block."""
@@ -90,7 +137,7 @@ class BlobFiles:
 
     def make_directory(self, project: str) -> None:
         with self._making:
-            path = self._directories.get(project) or f"{self.root}/{project}.{os.urandom(16).hex()}"
+            path = self._directories.get(project) or f"{self.root}/{project}.{os.urandom(16).hex()}.{self._history}"
             if not os.path.isdir(path):
                 for directory in (self.root, path):
                     os.makedirs(directory, exist_ok=True)
@@ -131,9 +178,6 @@ class BlobFiles:
             return os.stat(self.path(key)).st_ctime_ns
         except OSError:
             return 0
-
-    def keep_until(self, key: Key, at_ms: int) -> None:
-        os.utime(self.path(key), ns=(0, at_ms * 10**6))
 
     def remove(self, key: Key) -> None:
         with suppress(FileNotFoundError):

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cache
@@ -26,6 +27,7 @@ READ_S_MAX = 60.0  #: for one part; the source may first have to check a large f
 REPORTED_S_MAX = 0.5  #: time that a reply waits for the report of its changes
 RETRY_S = 0.2
 IDLE_S = 3_600.0
+ELECTION_S_MAX = 10.0  #: time for which a hand-over that has begun waits for a new leader
 
 Report: TypeAlias = Callable[[api.ReportBlobs], Awaitable[Orders]]
 
@@ -72,7 +74,19 @@ class Holder:
         self._reports = Scope("blob reports")
         self._reporting = asyncio.Lock()  # one at a time, so that orders are older than the next report
         self._is_leaving = False
+        #: see `Orders.awaited_copies`. While it is not 0, the holder asks again, even if its store is empty
+        self.awaited_copies = 0
         self.fetched_bytes = 0  #: from other holders, since the start
+
+    async def open(self) -> None:
+        """Make sure that the store has the blobs of the current history. No report is under way during the switch, so
+        the orders of one history never reach the files of another."""
+        if self.store.is_open:
+            return
+        async with self._reporting:
+            if not self.store.is_open:
+                self._series = ""
+                await self.store.open()
 
     async def expect_blobs(self, request: api.ExpectBlobs) -> None:
         await self.expect(request.project, request.blobs)
@@ -88,6 +102,7 @@ class Holder:
     async def read_blobs(self, request: api.ReadBlobs) -> Sequence[Part]:
         if not request.blobs:
             return ()
+        await self.open()
         if request.recheck:
             self.store.distrust(Key(request.project, request.blobs[0]))
         return await self.store.read(request.project, request.blobs, request.offset)
@@ -102,6 +117,7 @@ class Holder:
 
     async def expect(self, project: str, blobs: Sequence[Blob]) -> list[Key]:
         """Like `Store.expect`. If the disk is full, the leader first names blobs that can be removed."""
+        await self.open()
         try:
             return await self.store.expect(project, blobs)
         except NoSpace:
@@ -162,10 +178,13 @@ class Holder:
         store, orders = self.store, Orders()
         while True:
             try:
+                await self.open()
                 await store.discard_idle()
-                if store.blobs or store.changed:
+                if store.blobs or store.changed or self.awaited_copies:
                     orders = await self._report()
             except TiflowError as error:
+                if store.lineage and not store.is_open:
+                    log.warning("blobs_not_opened", throttle="blobs_not_opened", reason=str(error))
                 log.debug("blobs_not_reported", reason=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -173,16 +192,26 @@ class Holder:
                 await asyncio.sleep(RETRY_S)  # the leader names those again that are still in use
                 orders = replace(orders, remove=())
             if not store.changed:
-                await store.on_change.wait(orders.interval_ms / 1e3 if store.blobs or store.is_receiving else IDLE_S)
+                is_busy = store.blobs or store.is_receiving or self.awaited_copies
+                await store.on_change.wait(orders.interval_ms / 1e3 if is_busy else IDLE_S)
 
     async def hand_over(self, has_leader: Callable[[], bool]) -> None:
-        """Return when other holders have all needed blobs that are here, or when there is no leader."""
-        self._is_leaving = True
-        while self.store.blobs and has_leader():
-            with suppress(TiflowError):
-                if not (await self._report()).last_copies:
-                    return
-            await asyncio.sleep(RETRY_S)
+        """Return when the blobs here are safe without this holder, or when there is no leader."""
+        self._is_leaving, self.awaited_copies = True, len(self.store.blobs)
+        until_s = 0.0
+        try:
+            while self.awaited_copies and (has_leader() or time.monotonic() < until_s):
+                with suppress(TiflowError):
+                    await self._report()
+                    if not self.awaited_copies:
+                        return
+                    until_s = time.monotonic() + ELECTION_S_MAX
+                    log.info("data_handover_waiting", throttle="handover", blobs=self.awaited_copies)
+                await asyncio.sleep(RETRY_S)
+        finally:
+            if self.awaited_copies:
+                reason = "no leader has confirmed that other machines have them; keep the data directory"
+                log.warning("data_not_handed_over", blobs=self.awaited_copies, reason=reason)
 
     async def _reported(self) -> None:
         """Report changes before a reply, so that the leader knows them when the caller asks it."""
@@ -215,19 +244,25 @@ class Holder:
         keys = list(islice(store.changed, BLOBS_PER_REQUEST))
         for key in keys:
             del store.changed[key]
-        added = tuple((key, store.blobs[key]) for key in keys if key in store.blobs)
-        removed = tuple(key for key in keys if key not in store.blobs)
-        orders = await self._send(
-            api.ReportBlobs(
-                self.id, self._series, is_first, self._machine, added, removed, lacks_bytes, self._is_leaving
-            )
+        report = api.ReportBlobs(
+            holder=self.id,
+            history=store.history,
+            series=self._series,
+            is_first=is_first,
+            machine=self._machine,
+            added=tuple(key for key in keys if key in store.blobs),
+            removed=tuple(key for key in keys if key not in store.blobs),
+            lacks_bytes=lacks_bytes,
+            is_leaving=self._is_leaving,
+            awaits_copies=bool(self.awaited_copies),
         )
+        orders = await self._send(report)
+        if orders.is_known and report.awaits_copies and not store.changed:
+            self.awaited_copies = orders.awaited_copies
         if not orders.is_known:
             self._series = ""
         if orders.remove:
             await store.remove(orders.remove, self._is_needed())
-        for key, at_ms in orders.keep_until_ms:
-            await store.keep_until(key, at_ms)
         return orders
 
     def _is_needed(self) -> Callable[[Key], bool]:

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import filterfalse, islice
 from typing import TypeVar
 
@@ -18,7 +18,7 @@ from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import InvalidArgument, NoSpace, NotFound, Unavailable
 from tiflow.spec.blobs import PART_BYTES, Key, Part
 from tiflow.spec.model import Blob
-from tiflow.store.files import BlobFiles, Damaged, Incoming
+from tiflow.store.files import BlobFiles, Damaged, Incoming, histories_in
 
 T = TypeVar("T")
 
@@ -48,7 +48,9 @@ class Store:
 
     def __init__(self, name: str, files: BlobFiles) -> None:
         self.name = name
-        self.blobs: dict[Key, int] = {}  #: until when archived jobs keep them
+        self.blobs: set[Key] = set()
+        self.history = ""  #: to which `blobs` belong; "": the store is not open
+        self.lineage: Sequence[str] = ()  #: see `join`
         self.changed: dict[Key, None] = {}  #: blobs that the leader must be told of, whether they are here or not
         self.on_change = Wakeup()
         self._files = files
@@ -61,8 +63,29 @@ class Store:
         #: by project. It orders the changes of files, and is held until their thread is done
         self._locks: dict[str, asyncio.Lock] = {}
 
+    def join(self, lineage: Sequence[str]) -> None:
+        """Name the histories of the holder's cluster, the oldest first. This takes effect with the next `open`."""
+        if lineage != self.lineage:
+            self.lineage = lineage
+            self.on_change.set()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the store has the blobs of the history that it has joined last."""
+        return bool(self.lineage) and self.history == self.lineage[-1]
+
     async def open(self) -> None:
-        self.blobs = await self._run(self._files.open)
+        """Switch to the blobs of the history that the store has joined last."""
+        lineage = self.lineage
+        if not lineage:
+            raise Unavailable(f"{self.name} has not joined its cluster yet")
+        async with AsyncExitStack() as stack:
+            for lock in list(self._locks.values()):
+                await stack.enter_async_context(lock)
+            self.history, self.blobs, self._expected, self._checked = "", set(), {}, {}
+            await self._discard(list(self._arrivals))
+            self.blobs = await self._run(lambda: self._files.open(lineage))
+            self.history = lineage[-1]
 
     def directory(self, project: str) -> str:
         """See `BlobFiles.directory`."""
@@ -127,7 +150,10 @@ class Store:
             await self.discard_idle(IDLE_S, missing)
         if lacks_bytes := await self.lacks_bytes(missing):
             size = terminal.size(sum(key.blob.size_bytes for key in missing))
-            raise NoSpace(f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}")
+            message = f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}"
+            if await self._run(lambda: histories_in(self._files.root)) - {self.history}:
+                message += ", and has data that is set aside (see `tiflow doctor`)"
+            raise NoSpace(message)
         expected = self._expected.setdefault(project, {})
         expected |= {key: None for key in missing if key not in self.blobs}
         for key in list(islice(expected, max(0, len(expected) - EXPECTED_MAX))):
@@ -165,7 +191,8 @@ class Store:
                 if key in stamps:
                     del self._arrivals[key]
                     expected.pop(key, None)
-                    self.blobs[key], self._checked[key] = 0, stamps[key]
+                    self.blobs.add(key)
+                    self._checked[key] = stamps[key]
             self._note(stamps)
             if any(part.offset == 0 for part in todo.values()):
                 self.on_change.set()  # the holder must begin to look for abandoned blobs
@@ -219,22 +246,10 @@ class Store:
         async with self._lock(project):
             gone = [key for key in keys if key in self.blobs and not is_needed(key)]
             for key in gone:
-                del self.blobs[key]
+                self.blobs.remove(key)
                 self._checked.pop(key, None)
             self._note(keys)
             await self._run(lambda: list(map(self._files.remove, gone)))
-
-    async def keep_until(self, key: Key, at_ms: int) -> None:
-        def set_time() -> tuple[int, int]:
-            before = self._files.stamp(key)
-            self._files.keep_until(key, at_ms)
-            return before, self._files.stamp(key)
-
-        if key in self.blobs:
-            self.blobs[key] = at_ms
-            before, after = await self._run(set_time)
-            if self._checked.get(key) == before:
-                self._checked[key] = after
 
     @property
     def is_receiving(self) -> bool:

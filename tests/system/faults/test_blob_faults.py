@@ -122,7 +122,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client = cluster.client()
     first, second = (client.run_python(len, [DATA]) for _ in range(2))
-    eventually(lambda: all(path.stat().st_mtime > 1 for path in stores.files(cluster, "m1")))
+    eventually(lambda: client.cluster_status().archived == 2)
     client.delete(second.id)
     cluster.restart("m1")
     passing = client.put(bytes(MIB))

@@ -87,7 +87,7 @@ def test_a_holder_takes_only_expected_blobs_with_the_right_content(callers: Call
 def test_an_executor_reports_only_its_own_store(callers: Callers):
     uids = {one.name: one.uid for one in callers.admin.executors()}
     for holder in (uids["e1"], callers.leader):
-        body = {"ReportBlobs": api.encode(api.ReportBlobs(holder, "series", is_first=True))}
+        body = {"ReportBlobs": api.encode(api.ReportBlobs(holder, "history", "series", is_first=True))}
         assert callers.walk(callers.certificate(named("e2")), callers.follower, body) == {
             "ReportBlobs": "PERMISSION_DENIED"
         }

@@ -45,6 +45,8 @@ def host(**fields: object) -> dict[str, object]:
         ({}, ""),
         (host(disk_free_bytes=GIB // 2), "warn disk e1"),
         (host(disk_free_bytes=0, disk_reserve_bytes=1), "fail disk e1"),
+        (host(set_aside=("1a2b",)), "warn set-aside e1"),
+        (host(set_aside=("x /",)), ""),
         (host(files_open=900), "warn open-files e1"),
         (host(cgroups="it belongs to systemd; delegate it"), "warn cgroups e1"),
         (host(certificate_end_ms=NOW_MS + 9, certificate_is_due=True), "warn certificate e1"),

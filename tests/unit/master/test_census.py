@@ -13,7 +13,7 @@ def census_of(*keys: Key) -> tuple[Catalog, Census]:
     catalog = Catalog()
     for key in keys:
         catalog.begin_inventory(f"e{key.blob.size_bytes}", "series", "machine", 0)
-        catalog.add_copy(f"e{key.blob.size_bytes}", key, 0, 0)
+        catalog.add_copy(f"e{key.blob.size_bytes}", key, 0)
     return catalog, Census(catalog)
 
 

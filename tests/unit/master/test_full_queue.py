@@ -67,7 +67,7 @@ class Stage:
             metadata=MetadataConfig(active_results_bytes_max=results_bytes_max),
         )
         self.replica = lone_replica(self.machine, self.raft, self.proposer, config)
-        self.archive = Mock()
+        self.archive = Mock(blobs=AsyncMock(return_value=[]), has_lost_jobs=False)
         self.leader = Leader(1, self.replica, self.archive, Mock(key_ids=None), Mock(undecided=False), None)
         self.sent: asyncio.Queue[pb.ExecutorMessage] = asyncio.Queue()
         self.received: list[pb.LeaderMessage] = []

@@ -147,7 +147,7 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
     replica = lone_replica(cluster.machine, raft, SimpleNamespace(wall_ms=int))
     leases_at_3_s = SimpleNamespace(age_s=lambda: leases.age_s(3.0))
-    leader = SimpleNamespace(sessions=sessions, blobs=BlobReplicator(replica, sessions), leases=leases_at_3_s)
+    leader = SimpleNamespace(sessions=sessions, blobs=BlobReplicator(replica, sessions, None), leases=leases_at_3_s)
     context = SimpleNamespace(**vars(context_of(replica)), leader=leader)
     monitoring = Monitoring(context, SimpleNamespace(subscribers=0, resets=0), SimpleNamespace(status=dict))
     await raft.start()

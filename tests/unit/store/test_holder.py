@@ -2,9 +2,10 @@
 
 import asyncio
 import math
+import time
 from hashlib import sha256
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given, settings
@@ -18,11 +19,16 @@ from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.query.blobs import Use
+from tiflow.sched.state.model import History
 from tiflow.spec.blobs import Key, Orders, Part
 from tiflow.spec.model import Blob
-from tiflow.store.files import BlobFiles
+from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder
 from tiflow.store.local import DamagedBlob, Store
+
+
+NOW_MS, KEEP_MS = 1 << 40, MasterConfig().data.keep.ms
 
 
 def key_of(data: bytes) -> Key:
@@ -32,11 +38,16 @@ def key_of(data: bytes) -> Key:
 class World:
     """One master, which is its own holder. `on_reply` runs between the leader's decision and its arrival."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, lineage: str = "a") -> None:
+        """Each letter of `lineage` is a history."""
         self.files = BlobFiles(str(directory / "blobs"), 0)
         self.holder = Holder("m:1", Store("master m", self.files), Mock(), self._report)
-        replica = lone_replica(Machine(), proposer=Mock(wall_ms=lambda: 1), config=MasterConfig(advertise_addr="m:1"))
-        self.replicator = BlobReplicator(replica, {})
+        self.holder.store.join(list(lineage))
+        machine, config = Machine(), MasterConfig(advertise_addr="m:1")
+        machine.state.histories = tuple(map(History, lineage))
+        self.replica = lone_replica(machine, proposer=Mock(wall_ms=lambda: NOW_MS), config=config)
+        self.archive = Mock(blobs=AsyncMock(return_value=[]), has_lost_jobs=False)
+        self.replicator = BlobReplicator(self.replica, {}, self.archive)
         self.replicator._settled_s = 0
         self.on_reply = asyncio.Event()
         self.on_reply.set()
@@ -58,6 +69,14 @@ class World:
         await self.holder.write_blobs(api.WriteBlobs("m:1", "p", (Part(key.blob, 0, data),)))
         await self.holder._report()
         return key
+
+    async def collect(self) -> None:
+        """Let the leader remove all that it can."""
+        await self.holder.open()
+        for _ in range(3):
+            await self.holder._report()
+            await self.replicator.sweep()
+        await self.holder._report()
 
     def discard(self, key: Key) -> None:
         self.replicator.catalog.discard(key, self.replicator.catalog.entries[key])
@@ -106,18 +125,105 @@ async def test_a_blob_without_a_lease_stays_while_a_client_may_still_claim_it(
     world.replicator._settled_s = math.inf if is_leader_new else 0
     key = await world.put(b"data")
 
-    await world.replicator.sweep()
-    await world.holder._report()
+    await world.collect()
 
     assert (key in world.holder.store.blobs) == stays
 
 
-async def test_a_full_disk_gives_up_spare_blobs_but_no_needed_ones(tmp_path: Path):
+@pytest.fixture
+def no_linger(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", 0)
+
+
+@pytest.mark.usefixtures("no_linger")
+@pytest.mark.parametrize(("other", "inherits"), [("e", False), ("ab", True), ("abc", True)])
+async def test_another_history_removes_only_its_own_blobs(tmp_path: Path, other: str, inherits: bool):
+    first = World(tmp_path)
+    keys = {await first.put(b"both"), await first.put(b"only the first")}
+
+    second = World(tmp_path, other)
+    await second.holder.open()
+    assert second.holder.store.blobs == (keys if inherits else set())
+    await second.put(b"both")
+    second.files.room_bytes = lambda: -1_000
+    await second.collect()
+    assert second.holder.store.blobs == set()
+    assert histories_in(second.files.root) == {"a"}
+    with pytest.raises(NoSpace, match="has data that is set aside"):
+        await second.put(b"more")
+
+    again = World(tmp_path)
+    await again.holder.open()
+    assert await again.holder.store.missing(keys) == []
+
+
+async def test_the_leader_gives_no_orders_for_the_blobs_of_another_history(tmp_path: Path):
+    world = World(tmp_path)
+    key = await world.put(b"data")
+    world.discard(key)
+    world.replica.state.histories += (History("b"),)
+    with pytest.raises(Unavailable, match="history"):
+        await world.holder._report()
+
+    world.holder.store.join(["a", "b"])
+    await world.holder.open()
+    await world.holder._report()
+    assert world.has(key) == (True, True)
+
+
+async def test_the_blobs_of_a_restore_belong_to_the_first_history_that_opens_the_store(tmp_path: Path):
+    files, key = BlobFiles(str(tmp_path / "blobs"), 0), key_of(b"data")
+    files.make_directory("p")
+    Incoming(key.blob, files.path(key)).append(b"data")
+
+    assert files.open(["a", "b"]) == {key}
+    assert files.open(["e"]) == set()
+    assert histories_in(files.root) == {"b"}
+    assert Path(files.find(key)).read_bytes() == b"data"
+
+
+@pytest.mark.usefixtures("no_linger")
+@pytest.mark.parametrize(
+    ("use", "age_ms", "trouble", "stays"),
+    [
+        (Use.RETRY, KEEP_MS - 1, "", True),
+        (Use.RETRY, KEEP_MS, "", False),
+        (Use.RESULT, 2 * KEEP_MS, "", True),
+        (Use.SPARE, KEEP_MS, "wrong clock", True),
+        (Use.SPARE, KEEP_MS, "archive is copying", True),
+        (Use.SPARE, KEEP_MS, "archive is lost", True),
+        (Use.SPARE, KEEP_MS, "leader was stopped", True),
+    ],
+)
+async def test_how_long_the_blob_of_an_archived_job_stays(
+    tmp_path: Path, use: Use, age_ms: int, trouble: str, stays: bool
+):
+    world = World(tmp_path)
+    key = await world.put(b"data")
+    world.archive.blobs.return_value = [(key, use, NOW_MS - age_ms)]
+    world.replica.clocks.is_trusted = lambda: trouble != "wrong clock"
+    world.archive.has_lost_jobs = trouble == "archive is lost"
+    if trouble == "archive is copying":
+        world.archive.blobs.side_effect = Unavailable("not complete")
+    if trouble == "leader was stopped":
+        world.replicator._due_s = time.monotonic() - 60
+
+    await world.collect()
+
+    assert (key in world.holder.store.blobs) == stays
+
+
+@pytest.mark.parametrize("use", [Use.RETRY, Use.RESULT, None])
+async def test_a_full_disk_gives_up_only_spare_blobs(tmp_path: Path, use: Use | None):
+    """None: a holder has just reported the blob, and no sweep has seen it."""
     world = World(tmp_path)
     world.files.room_bytes = lambda: 25 - sum(key.blob.size_bytes for key in world.holder.store.blobs)
-    needed, spare = await world.put(b"n" * 10), await world.put(b"s" * 10)
-    world.replicator.catalog.lease("lease", "p", [needed], 1e9, 0)
-    world.replicator.catalog.archive(7, [spare], 1 << 50)
+    needed, spare = key_of(b"n" * 10), await world.put(b"s" * 10)
+    world.archive.blobs.return_value = [(spare, Use.SPARE, NOW_MS), (needed, use or Use.SPARE, NOW_MS)]
+    await world.replicator.sweep()
+    await world.put(b"n" * 10)
+    if use:
+        await world.replicator.sweep()
 
     await world.put(b"x" * 10)
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
@@ -157,13 +263,15 @@ def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPa
     async def write() -> None:
         files = BlobFiles(str(tmp_path_factory.mktemp("store") / "blobs"), 0)
         store, key = Store("s", files), key_of(data)
+        store.join(["a"])
+        await store.open()
         await store.expect("p", [key.blob])
         await asyncio.gather(*(store.write("p", [Part(key.blob, at, data[at : at + size])]) for at, size in parts))
         if key not in store.blobs:
             assert not files.stamp(key)
             await store.write("p", [Part(key.blob, store.offset(key), data[store.offset(key) :])])
         assert files.read(key, 0, 30) == data
-        assert files.open() == {key: 0}
+        assert files.open(["a"]) == {key}
 
     asyncio.run(write())
 

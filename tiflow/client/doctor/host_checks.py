@@ -141,6 +141,20 @@ def cgroups(facts: Facts) -> Iterator[Result]:
             yield Result("cgroups", WARN, f"not used: {host.cgroups.partition(';')[0]}", remedy, kind, host.name, 0)
 
 
+def set_aside(facts: Facts) -> Iterator[Result]:
+    for kind, host in _hosts(facts):
+        for history in filter(str.isalnum, host.set_aside):  # the id becomes a part of a command
+            paths = f"blobs/*.{history}"
+            if kind == EXECUTOR:
+                paths = f"*/*.{history} public/{paths}"
+            text = f"data of history {history} is set aside: of another cluster, or from before a restore"
+            remedy = (
+                f"if those masters never return, run `rm -rf {paths}` in the data directory; `du -sch` with these "
+                "paths shows the size"
+            )
+            yield Result("set-aside", WARN, text, remedy, kind, host.name)
+
+
 def ports(facts: Facts) -> Iterator[Result]:
     remedy = "open this port for the masters, or correct advertise-addr; logs and large results need it"
     for host in facts.executor_hosts:
@@ -163,4 +177,4 @@ def ports(facts: Facts) -> Iterator[Result]:
         yield Result("ports", WARN if used else OK, text, remedy, MACHINE)
 
 
-CHECKS = (machines, clock, disk, fsync, certificate, open_files, cgroups, ports)
+CHECKS = (machines, clock, disk, fsync, certificate, open_files, cgroups, set_aside, ports)

@@ -5,8 +5,8 @@
     files/<job uid>/<group>/<index>.<attempt>/…          output files of tasks; see `outputs`
     logs/<job uid>/<group>/<index>.<attempt>.out, .err   see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
-    results/, files/, logs/<job uid>.<history>           data of other clusters; see `histories`
-    histories.json                                       see `histories`
+    results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
+    histories.json                                       see `lineage`
     work/<box>/                                          all that one process of a task can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
@@ -42,6 +42,10 @@ def boxes_dir(data_dir: str) -> str:
 
 def public_dir(data_dir: str) -> str:
     return f"{data_dir}/public"
+
+
+def blobs_dir(data_dir: str) -> str:
+    return f"{public_dir(data_dir)}/blobs"
 
 
 def data_dir_of(box: str) -> str:

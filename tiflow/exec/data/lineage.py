@@ -3,6 +3,8 @@
 Each history numbers its jobs on its own, so one uid can name different jobs. The executor records the histories to
 which its data belongs. If a leader has other ones, the directories of jobs that it cannot know are renamed from
 `<uid>` to `<uid>.<history>`, where they are neither served nor deleted. They return when their cluster returns.
+
+Blobs are shared by jobs, so their directories always have the history in their name (`store.files`).
 """
 
 import os
@@ -19,6 +21,7 @@ from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.data import layout, logs
 from tiflow.security.files import write_file
+from tiflow.store.files import histories_in
 
 #: The histories of a cluster, the oldest first: the id of each, and the revision after which it begins.
 Lineage: TypeAlias = tuple[tuple[str, int], ...]
@@ -35,6 +38,7 @@ class LineageStore:
     """Methods block, and raise OSError and FailedPrecondition."""
 
     def __init__(self, data_dir: str) -> None:
+        self.lineage: Lineage = ()  #: of the cluster that was joined last, as far back as this executor knows it
         self._data_dir = data_dir
         self._path = Path(data_dir, "histories.json")
         self._joined: tuple[str, Lineage] | None = None
@@ -58,8 +62,19 @@ class LineageStore:
         elif new != record:
             write_file(self._path, msgspec.json.encode(new))
         self._bring_back(lineage)
-        self._joined = joined
+        self._joined, self.lineage = joined, lineage
         return uids
+
+    def histories_set_aside(self) -> set[str]:
+        """Return the ids of the histories whose data is on the disk, but not in use."""
+        record = self._read()
+        if record is None:
+            return set()
+        found = histories_in(layout.blobs_dir(self._data_dir))
+        for directory in self._directories():
+            parts = (name.split(".") for name in os.listdir(directory))
+            found.update(part[1] for part in parts if len(part) > 1 and part[0].isdigit())
+        return found - {record.lineages[record.cluster_id][-1][0]}
 
     def _read(self) -> _Record | None:
         try:
@@ -87,9 +102,10 @@ class LineageStore:
         for owner in sorted(set(owners.values())):
             log.warning(
                 "job_data_set_aside",
+                history=owner,
                 jobs=sum(one == owner for one in owners.values()),
                 reason="it belongs to another cluster, or to jobs that the restored backup does not have",
-                remedy=f"if that cluster is gone for good, remove {self._data_dir}/*/*.{owner}",
+                remedy="`tiflow doctor` shows how to remove it if that cluster is gone for good",
             )
         return sorted(owners)
 

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeAlias
@@ -18,6 +19,7 @@ from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
+from tiflow.exec.data.lineage import LineageStore
 from tiflow.exec.guardian import protocol
 from tiflow.exec.run.members import Members
 from tiflow.rpc import status
@@ -25,6 +27,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.security.tls import Tls
+from tiflow.spec.diagnosis import HISTORIES_MAX
 from tiflow.spec.items import items_encode
 from tiflow.spec.masking import masked_settings
 from tiflow.spec.rules import check_id
@@ -140,7 +143,10 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         yield pb.Chunk(data=recent_lines())
 
     async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
-        host = self._inspect()
+        set_aside: set[str] = set()
+        with suppress(OSError, FailedPrecondition):  # the other facts help to explain that
+            set_aside = await asyncio.to_thread(LineageStore(self._data_dir).histories_set_aside)
+        host = self._inspect(set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]))
         if request.in_full:
             host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))
         return pb.Chunk(data=msgpack.encode(host))

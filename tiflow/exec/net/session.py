@@ -127,7 +127,7 @@ class Session:
         if author is not None and not _is_same_place(author, identity):
             self._old_journal = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
-        self._job_data = JobData(context, runner.workers)
+        self._job_data = JobData(context, runner.workers, runner.preparer.blobs.store)
         self._agent = context.agent
         self._rng = rng
         self._credentials = context.credentials

@@ -41,7 +41,7 @@ class Blobs:
         self._data_dir = context.data_dir
         self._agent = context.agent
         self._masters = masters
-        files = BlobFiles(f"{layout.public_dir(context.data_dir)}/blobs", config.retention.disk_reserve.bytes)
+        files = BlobFiles(layout.blobs_dir(context.data_dir), config.retention.disk_reserve.bytes)
         self.store = Store(f"executor {config.name}", files)
         self.holder = Holder(
             context.uid,
@@ -99,6 +99,7 @@ class Blobs:
     async def fetch(self, keys: Sequence[Key]) -> None:
         """Get blobs of one project into the store. Each is fetched once, however many callers want it. Raises
         TiflowError."""
+        await self.holder.open()
         while missing := await self.store.missing(keys):
             own = [key for key in missing if key not in self._fetching][:BLOBS_PER_REQUEST]
             if not own:

@@ -13,6 +13,7 @@ from tiflow.exec.data.lineage import LineageStore
 from tiflow.exec.linux import task_user
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.store.local import Store
 
 log = structlog.get_logger()
 
@@ -20,15 +21,17 @@ log = structlog.get_logger()
 class JobData:
     """The results, logs, attempts and idle worker processes of the jobs that have run on this executor."""
 
-    def __init__(self, context: ExecutorContext, workers: WorkerPool) -> None:
+    def __init__(self, context: ExecutorContext, workers: WorkerPool, blobs: Store) -> None:
         self._context = context
         self._workers = workers
+        self._blobs = blobs
         self._lineages = LineageStore(context.data_dir)
 
     def join_cluster(self, welcome: pb.Welcome) -> None:
         """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
         lineage = tuple((one.id, one.after) for one in welcome.histories)
         set_aside = self._lineages.join(welcome.cluster_id, lineage, welcome.replaces)
+        self._blobs.join([id for id, _ in self._lineages.lineage])
         if set_aside:
             self._forget(welcome.cluster_id, set_aside)
         if self._context.settings.results_url:

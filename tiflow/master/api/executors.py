@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound
 from tiflow.master.context import Context
+from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.jobs import executor_info
 from tiflow.rpc import api
@@ -36,7 +37,7 @@ class ExecutorService:
         census = leader.blobs.census if leader else None
         return [
             replace(
-                executor_info(state, executor, sessions.get(executor.uid), now_ms),
+                _with_blobs(executor_info(state, executor, sessions.get(executor.uid), now_ms), leader),
                 lease_age_ms=ages_ms.get(executor.uid),
                 failed_last_hour=failed[executor.uid],
                 data_bytes=census.holder_bytes(executor.uid) if census and executor.uid in sessions else None,
@@ -63,4 +64,15 @@ class ExecutorService:
         )
         if uid is None:
             raise NotFound(f"executor {name} not found; `tiflow executor list` lists the executors")
-        return executor_info(state, state.executors[uid], leader.sessions.get(uid), self._proposer.now_ms())
+        info = executor_info(state, state.executors[uid], leader.sessions.get(uid), self._proposer.now_ms())
+        return _with_blobs(info, leader)
+
+
+def _with_blobs(info: ExecutorInfo, leader: Leader | None) -> ExecutorInfo:
+    """An executor is drained only when its blobs are safe without it."""
+    if leader is None or info.state not in ("draining", "drained"):
+        return info
+    blobs_left = leader.blobs.awaited_copies(info.uid)
+    if not blobs_left:
+        return info
+    return replace(info, state="draining", blobs_left=blobs_left)

@@ -56,7 +56,7 @@ class Services:
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context)
         self.executors = ExecutorService(context, activity)
-        self.masters = MasterService(context, storage, holder.store, upgrade_timer)
+        self.masters = MasterService(context, storage, holder, upgrade_timer)
         self.hosts = HostService(context)
         self.overview = OverviewService(context, self.jobs, activity, storage, open_join)
         self.status = StatusService(context, self.overview, self.masters)

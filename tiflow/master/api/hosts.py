@@ -23,8 +23,9 @@ from tiflow.rpc.status import from_rpc_error
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
-from tiflow.spec.diagnosis import HostInfo
+from tiflow.spec.diagnosis import HISTORIES_MAX, HostInfo
 from tiflow.spec.masking import masked_settings
+from tiflow.store.files import histories_in
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
@@ -79,11 +80,16 @@ class HostService:
 
     def _own(self) -> HostInfo:
         fsync_s = self._raft.fsync_seconds.percentile(99)
+        history = self._machine.state.lineage(self._raft.cluster_id)[-1].id
+        set_aside: set[str] = set()
+        if history and self._machine.state.revision:  # otherwise this master does not know its own history yet
+            set_aside = histories_in(f"{self._config.data_dir}/blobs") - {history}
         return host_info(
             self._credentials if isinstance(self._credentials, Tls) else None,
             name=self._config.name,
             address=self._config.advertise_addr,
             fsync_ms=fsync_s and fsync_s * 1_000,
+            set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]),
         )
 
     async def _ask_master(self, request: api.InspectMaster | api.ReportMaster) -> HostInfo | None:

@@ -47,7 +47,6 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
 from tiflow.security.principal import Caller
-from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import StepPage
 from tiflow.spec.views import (
@@ -141,7 +140,6 @@ class JobService:
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
             leader.pool_leases.begin(job)
-            leader.blobs.note_job(job.uid, job.spec.project, all_groups(job.spec))
         spec = command.spec
         if self._context.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
@@ -264,9 +262,9 @@ class JobService:
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid, caller)
-        job = (await self._context.find(await self._context.read(), request.id, uid))[1]
+        state, job = await self._context.find(await self._context.read(), request.id, uid)
         if job.retry_token != request.token:
-            self._context.leader.blobs.check_stored(job)
+            self._context.leader.blobs.check_stored(job, state.steps.of(job.uid).blobs.values())
             if job.spec.durable and job.ended_at_ms and not job.parent:
                 await self._unarchive_with_children(job)
         return await self.run_again(
@@ -285,6 +283,11 @@ class JobService:
             for step in children:
                 with suppress(FailedPrecondition):  # the child has expired; the command explains what that means
                     await archive.unarchive(step.child_id, step.child_uid)
+                child = self._context.state.job_of(step.child_uid)
+                if child is not None and child.closed:
+                    self._context.leader.blobs.check_stored(
+                        child, self._context.state.steps.of(child.uid).blobs.values()
+                    )
                 uids.append(step.child_uid)
 
     async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:

@@ -14,6 +14,7 @@ from tiflow.master.sessions.leases import margin_s
 from tiflow.master.views.jobs import executor_state
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import api
+from tiflow.sched.apply.prune import has_had_jobs
 from tiflow.sched.state.commands import (
     FORMAT,
     SetHold,
@@ -26,18 +27,18 @@ from tiflow.spec.views import (
     MetadataInfo,
     PeerInfo,
 )
-from tiflow.store.local import Store
+from tiflow.store.holder import Holder
 
 CLOCKS_SHOWN_MAX = 10  #: executors whose clocks differ most
 
 
 class MasterService:
-    def __init__(self, context: Context, storage: StorageService, blob_store: Store, timer: UpgradeTimer) -> None:
+    def __init__(self, context: Context, storage: StorageService, holder: Holder, timer: UpgradeTimer) -> None:
         self._context = context
         self._proposer = context.proposer
         self._raft = context.raft
         self._storage = storage
-        self._blob_store = blob_store
+        self._holder = holder
         self.upgrade = Upgrade(context.raft, context.machine, context.proposer, timer, self.ask_masters)
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
@@ -56,17 +57,20 @@ class MasterService:
     def _own_status(self) -> MasterInfo:
         difference = self._context.comparison.difference
         executors = sorted(self._context.executor_clocks_ms().items(), key=lambda item: -abs(item[1]))
+        missing = self._storage.missing()
+        if has_had_jobs(self._context.state) or self._context.state.schedules:  # a new cluster has nothing to copy
+            missing += self._holder.awaited_copies
         return _master_info(
             self._raft.status(),
             name=self._context.config.name,
             http_address=self._context.config.http_addr,
             differs="" if difference is None else str(difference),
             marks=tuple((mark.revision, mark.digest) for mark in self._context.state.marks),
-            missing=self._storage.missing(),
+            missing=missing,
             restoring=self._context.restoring,
             format=FORMAT,
             auth=self._context.identity.auth,
-            data_bytes=self._blob_store.size_bytes(),
+            data_bytes=self._holder.store.size_bytes(),
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._context.clocks.own.now_ms(),

@@ -22,10 +22,12 @@ from tiflow.sched.apply.checkpoints import has_inherited
 from tiflow.sched.apply.machine import HANDLERS, Machine
 from tiflow.sched.apply.prune import PRUNE_MAX, prunable
 from tiflow.sched.apply.unarchive import unarchive_commands
+from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.commands import AnyCommand, DeleteArchived, ExpireArchived, PruneJobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import ArchivedJob, Job, job_state
+from tiflow.spec.blobs import Key
 from tiflow.spec.model import Millis
 from tiflow.spec.views import EventPage, JobEvent
 
@@ -80,6 +82,8 @@ class Archive:
         self._pinned: dict[int, float] = {}  #: by job uid: until when it is not pruned
         self._cached: dict[str, tuple[State, float]] = {}  #: by job id, with the time until which it is kept
         self._backups = 0  #: the number of backups that are being read
+        self._blobs: list[tuple[Key, Use, Millis]] = []  #: the last answer of `blobs`
+        self._blobs_of = 0, 0  #: the position of the archive and the time for which that answer was read
 
     async def run(self) -> None:
         """Archive, expire and mirror jobs until canceled."""
@@ -94,6 +98,12 @@ class Archive:
     def has_jobs(self) -> bool:
         """Whether the archive of the masters was ever used."""
         return bool(self._machine.state.archived)
+
+    @property
+    def has_lost_jobs(self) -> bool:
+        """Whether the archive lacks jobs that have not expired yet. A backup may have them, so their data stays."""
+        lost_at_ms = self._copy.lost_at_ms
+        return bool(lost_at_ms) and self._proposer.wall_ms() < lost_at_ms + self._retention.in_archive_ms
 
     @property
     def mirror_of_expired(self) -> Mirror | None:
@@ -150,14 +160,14 @@ class Archive:
         remove their data. Raises Unavailable."""
         state = self._machine.state
         left_out = max((history.after for history in state.histories if history.lacks_jobs), default=0)
-        if self._copy.has_lost_jobs:  # a job that is missing has not necessarily expired, and a backup may have it
-            left_out = state.revision
         had = [uid for uid in uids if left_out < uid <= state.revision or uid in state.deleted]
         gone = [uid for uid in had if uid not in state.job_ids]
         left = [uid for uid in gone if uid not in state.deleted]
         if left and self.has_jobs:
             archived = await self.read(partial(History.ended_revisions, uids=left))
             left = [uid for uid in left if uid not in archived]
+            if self.has_lost_jobs:  # the read may have waited for the archive
+                left = []
         # After a rebuild, the executors have the only copy of the output files of the lost cluster's jobs.
         rebuilt_at = state.histories[1].after if state.restored_from else 0
         of_lost_cluster = [uid for uid in left if uid <= rebuilt_at]
@@ -166,6 +176,15 @@ class Archive:
             left = [uid for uid in left if uid not in known]
         unreadable = set(left)
         return [uid for uid in gone if uid in unreadable or uid in state.deleted]
+
+    async def blobs(self, ended_after_ms: Millis) -> list[tuple[Key, Use, Millis]]:
+        """See `ArchiveFile.blobs`; the answer may also list jobs that ended earlier. Raises Unavailable."""
+        position = self._machine.state.archived
+        known_position, known_after_ms = self._blobs_of
+        if position and (position != known_position or ended_after_ms < known_after_ms):
+            self._blobs = await self._copy.read(lambda file: file.blobs(ended_after_ms))
+            self._blobs_of = position, ended_after_ms
+        return self._blobs
 
     async def events(self, job: Job, after: tuple[int, int], limit: int) -> EventPage:
         """Return the job's events after (revision, seq) in order, wherever they are stored."""

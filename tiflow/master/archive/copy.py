@@ -37,7 +37,6 @@ class ArchiveCopy(ExternalState):
     def __init__(self, file: ArchiveFile, machine: Machine, peers: Peers) -> None:
         self.error = ""  #: why it does not advance
         self.note = ""  #: what was lost
-        self.has_lost_jobs = False  #: whether this process has skipped changes that no master had
         self._file = file
         self._extent = Extent()
         self._machine = machine
@@ -59,6 +58,11 @@ class ArchiveCopy(ExternalState):
     def size_bytes(self) -> int:
         """The approximate size of the archived jobs."""
         return self._extent.size_bytes
+
+    @property
+    def lost_at_ms(self) -> int:
+        """See `Extent.lost_at_ms`."""
+        return self._extent.lost_at_ms
 
     @property
     def behind(self) -> int:
@@ -196,6 +200,5 @@ class ArchiveCopy(ExternalState):
             raise Unavailable(f"change {position + 1} must come from another master: {'; '.join(problems)}")
         # without this, the log could never be compacted again
         self.note = f"up to {end - position} archived jobs are lost: no master has them; a backup may have them"
-        self.has_lost_jobs = True
         log.error("archive_lost", file=str(self._file.path), reason=self.note)
-        return Page(position, end, horizon=self._extent.horizon)
+        return Page(position, end, horizon=self._extent.horizon, lost_at_ms=self._machine.state.wall_ms)

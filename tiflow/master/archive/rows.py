@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from tiflow.master.views.jobs import pack_info
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import EventRow, JobRow
+from tiflow.sched.query.blobs import job_blobs
 from tiflow.sched.query.tasks import job_type
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import Group, Job, JobEvents, job_state, progress
@@ -28,8 +29,9 @@ def record_of(change: ArchiveChange) -> JobRecord:
     row = job_row(job, tuple(change.job.groups.values()))
     body = pack_archive(change.job)
     size = len(body) + len(row.info or b"") + change.checkpoint_bytes + sum(len(event.message) for event in events)
-    size += ROW_BYTES * (2 + len(events) + len(change.checkpoints))
-    return JobRecord(change.uid, replace(row, archived_bytes=size), events, body, change.checkpoints)
+    blobs = tuple(sorted(job_blobs(change.job, job).items()))
+    size += ROW_BYTES * (2 + len(events) + len(change.checkpoints) + len(blobs))
+    return JobRecord(change.uid, replace(row, archived_bytes=size), events, body, change.checkpoints, blobs=blobs)
 
 
 def pack_archive(archive: Tables) -> bytes:

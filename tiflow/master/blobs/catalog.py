@@ -1,8 +1,9 @@
 """What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
 
-A blob is *needed* while a lease of a client, a schedule, or an unfinished job refers to it. When its job has
-ended, it is *spare* for a while, so that the job can be retried, and is removed early if room is needed. Other
-blobs are garbage.
+Each sweep sets the `Use` of every blob from the leases, the state and the archive. A blob is *needed* while a lease,
+a schedule or an unfinished job refers to it, or while it is the result of a job. Needed blobs count for the quota of
+their project. The other blobs of ended jobs give way to needed blobs of their own project; if their jobs have
+succeeded, they also give way on a full disk.
 """
 
 from collections import Counter
@@ -12,23 +13,30 @@ from msgspec import Struct, field
 
 from tiflow.base import terminal
 from tiflow.errors import ResourceExhausted
+from tiflow.sched.query.blobs import Use
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
 from tiflow.spec.model import Blob
 
 LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
-SPARE_JOBS_MAX = 16  #: archived jobs that are remembered for one blob
 
 
 class Entry(Struct, gc=False):
     touched_s: float  #: when it was last leased, released or used
     holders: set[str] = field(default_factory=set)
     leases: int = 0
-    is_needed: bool = False  #: it may be true for longer than that, never for shorter
+    #: it may be too high, never too low. A blob that no sweep has seen yet is safe from removal
+    use: Use = Use.RETRY
     is_scheduled: bool = False  #: whether a schedule needs it
     was_stored: bool = False  #: whether a holder has ever reported it
-    spare_until_ms: int = 0
-    #: the archived jobs for which it is spare; None: they are not all known, so only the time counts
-    spare_for: set[int] | None = field(default_factory=set)
+    was_evicted: bool = False  #: whether a full disk has given up a spare copy, which must not be made again
+
+    @property
+    def is_needed(self) -> bool:
+        return self.use >= Use.RESULT
+
+    @property
+    def wants_copies(self) -> bool:
+        return self.use > Use.SPARE or (self.use == Use.SPARE and not self.was_evicted)
 
 
 class Inventory(Struct):
@@ -36,12 +44,12 @@ class Inventory(Struct):
 
     series: str
     machine: str
+    began_s: float  #: time of the first report
     seen_s: float
     keys: set[Key] = field(default_factory=set)
     size_bytes: int = 0
     is_leaving: bool = False
     to_remove: set[Key] = field(default_factory=set)
-    to_keep: set[Key] = field(default_factory=set)  #: blobs whose `spare_until_ms` it must be told
 
 
 class Lease(Struct):
@@ -78,7 +86,8 @@ class Catalog:
         for key in keys:
             entry = self.entry(key, now_s)
             entry.leases += 1
-            self.set_needed(key, entry, now_s)
+            entry.touched_s = now_s
+            self.set_use(key, entry, Use.ACTIVE)
 
     def end_lease(self, id: str, now_s: float) -> None:
         if (lease := self.leases.pop(id, None)) is not None:
@@ -87,7 +96,7 @@ class Catalog:
                 entry = self.entries[key]
                 entry.leases, entry.touched_s = entry.leases - 1, now_s
                 if not (entry.leases or entry.was_stored):  # or a client could fill the memory with mere names
-                    self.set_unneeded(key, entry)
+                    self.set_use(key, entry, Use.NONE)
                     del self.entries[key]
 
     def check_quota(self, project: str, keys: Iterable[Key], quota_bytes: int) -> None:
@@ -103,41 +112,16 @@ class Catalog:
 
     # ---- what is needed
 
-    def set_needed(self, key: Key, entry: Entry, now_s: float) -> None:
-        entry.touched_s = now_s
-        if not entry.is_needed:
-            entry.is_needed = True
+    def set_use(self, key: Key, entry: Entry, use: Use) -> None:
+        if entry.is_needed:
+            self.needed_bytes[key.project] -= key.blob.size_bytes
+        entry.use = use
+        if entry.is_needed:
             self.needed_bytes[key.project] += key.blob.size_bytes
 
-    def set_unneeded(self, key: Key, entry: Entry) -> None:
-        if entry.is_needed:
-            entry.is_needed = entry.is_scheduled = False
-            self.needed_bytes[key.project] -= key.blob.size_bytes
-
-    def archive(self, uid: int, keys: Iterable[Key], until_ms: int) -> None:
-        """Keep the blobs of a job that has left the state."""
-        for key in keys:
-            if (entry := self.entries.get(key)) is not None:
-                entry.spare_until_ms = until_ms
-                if entry.spare_for is not None:
-                    entry.spare_for = entry.spare_for | {uid} if len(entry.spare_for) < SPARE_JOBS_MAX else None
-                self._tell_holders(key, entry)
-
-    def forget_deleted(self, key: Key, entry: Entry, deleted: Collection[int]) -> None:
-        """End the time of a spare blob if all its jobs were deleted."""
-        if entry.spare_for and not entry.spare_for.isdisjoint(deleted):
-            entry.spare_for = {uid for uid in entry.spare_for if uid not in deleted}
-            if not entry.spare_for:
-                entry.spare_until_ms = 0
-                self._tell_holders(key, entry)
-
-    def _tell_holders(self, key: Key, entry: Entry) -> None:
-        for holder in entry.holders:
-            self.inventories[holder].to_keep.add(key)
-
     def discard(self, key: Key, entry: Entry) -> None:
-        """Let all holders remove a blob that is not needed."""
-        entry.spare_until_ms, entry.spare_for = 0, set()
+        """Let all holders remove a blob."""
+        self.set_use(key, entry, Use.NONE)
         for holder in entry.holders:
             self.inventories[holder].to_remove.add(key)
         if not entry.holders:
@@ -151,7 +135,7 @@ class Catalog:
 
     def begin_inventory(self, holder: str, series: str, machine: str, now_s: float) -> Inventory:
         self.forget_inventory(holder)
-        inventory = self.inventories[holder] = Inventory(series, machine, now_s)
+        inventory = self.inventories[holder] = Inventory(series, machine, now_s, now_s)
         return inventory
 
     def forget_inventory(self, holder: str) -> None:
@@ -159,10 +143,8 @@ class Catalog:
             for key in inventory.keys:
                 self.entries[key].holders.discard(holder)
 
-    def add_copy(self, holder: str, key: Key, spare_until_ms: int, now_s: float) -> None:
+    def add_copy(self, holder: str, key: Key, now_s: float) -> None:
         entry, inventory = self.entry(key, now_s), self.inventories[holder]
-        if spare_until_ms > entry.spare_until_ms and key not in inventory.to_keep:
-            entry.spare_until_ms, entry.spare_for = spare_until_ms, None
         if holder not in entry.holders:
             entry.holders.add(holder)
             entry.was_stored = True
@@ -181,7 +163,7 @@ class Catalog:
         inventory, keys = self.inventories[holder], list[Key]()
         while inventory.to_remove and len(keys) < BLOBS_PER_REQUEST:
             key = inventory.to_remove.pop()
-            if key in inventory.keys and not (self.entries[key].is_needed or self.entries[key].spare_until_ms):
+            if key in inventory.keys and self.entries[key].use == Use.NONE:
                 keys.append(key)
                 lacks_bytes -= key.blob.size_bytes
                 self.remove_copy(holder, key)
@@ -190,17 +172,13 @@ class Catalog:
         for key in sorted(inventory.keys, key=self._worth):
             if lacks_bytes <= 0 or len(keys) == BLOBS_PER_REQUEST:
                 break
-            if not self.entries[key].is_needed or is_surplus(key):
+            entry = self.entries[key]
+            if entry.use <= Use.SPARE or is_surplus(key):
+                entry.was_evicted = entry.use <= Use.SPARE
                 keys.append(key)
                 lacks_bytes -= key.blob.size_bytes
                 self.remove_copy(holder, key)
         return keys
 
-    def _worth(self, key: Key) -> tuple[bool, float]:
-        return self.entries[key].is_needed, self.entries[key].touched_s
-
-    def take_times(self, holder: str) -> list[tuple[Key, int]]:
-        """See `Orders.keep_until_ms`."""
-        inventory = self.inventories[holder]
-        keys = [inventory.to_keep.pop() for _ in range(min(len(inventory.to_keep), BLOBS_PER_REQUEST))]
-        return [(key, self.entries[key].spare_until_ms) for key in keys if key in inventory.keys]
+    def _worth(self, key: Key) -> tuple[Use, float]:
+        return self.entries[key].use, self.entries[key].touched_s

@@ -32,7 +32,6 @@ class Census:
         self._catalog = catalog
         self.knows_copies = False
         self.knows_projects = False
-        self.has_needs = True  #: whether jobs or schedules may need blobs
         self.counts: Mapping[str, int] = dict.fromkeys(RISKS, 0)  #: blobs, by risk
         self.overdue: list[Risk] = []
         self._spare = 0  #: blobs of ended jobs
@@ -80,7 +79,7 @@ class Census:
                     overdue.setdefault((key.project, state), set()).add(key)
         self._found = {which: Risk(*which, keys, []) for which, keys in sorted(overdue.items())}
         self._spare = spare
-        self._since_s, self.counts, self.has_needs = since_s, counts, bool(used or since_s)
+        self._since_s, self.counts = since_s, counts
 
     async def name_jobs(self, state: State, jobs: Mapping[int, Collection[Key]]) -> None:
         """Publish the overdue blobs. `jobs`: the blobs of jobs, by uid."""

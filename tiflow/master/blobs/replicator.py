@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -15,18 +15,21 @@ from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
-from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError
+from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
+from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import Place, Places
+from tiflow.master.blobs.references import References, find_references
 from tiflow.master.replica.replica import Replica
 from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
 from tiflow.rpc import api
+from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import Job
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import Blob
 from tiflow.store.holder import machine
 
 SWEEP_S = 1.0
@@ -39,6 +42,7 @@ INVENTORY_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: in which executors find a new leader
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 NO_SPACE_S = 1.0  #: the same after it had no room
+FAILING_S = 10.0  #: copies count as failing for this long after the end of a backoff
 REPAIRS_MAX = 4  #: requests to copy that are under way; more would take the network from tasks
 
 log = structlog.get_logger()
@@ -47,20 +51,23 @@ log = structlog.get_logger()
 class BlobReplicator:
     """`sessions` are the leader's, by executor uid."""
 
-    def __init__(self, replica: Replica, sessions: Mapping[str, Session]) -> None:
+    def __init__(self, replica: Replica, sessions: Mapping[str, Session], archive: Archive) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
         self.masters = replica.addresses  #: the leader's address comes first
         self._replica = replica
         self._sessions = sessions
+        self._archive = archive
         self._config = config = replica.config.data
         self._channels = replica.channels
         self._machine = machine()
         self._began_s = monotonic()
         #: until then, clients may have leases that this leader does not know
         self._settled_s = monotonic() + config.lease.seconds
-        self._jobs: dict[int, Collection[Key]] = {}  #: the blobs of the jobs in the state, except pools, by uid
-        self._deleted: set[int] = set()  #: jobs, since the last sweep
+        self._due_s = monotonic()  #: when the next sweep should begin
+        self._has_references = True  #: whether the last sweep has found any
+        self._unsafe: list[Key] = []  #: the blobs that lack copies and can be copied, the most important first
+        self._unsafe_at_s = 0.0  #: when the sweep began that has found them; 0: the holders were not known yet
         self._copying: set[Key] = set()
         self._calls = Scope("blob copies")
         #: by holder: until when it gets no copies of at least some size, and why
@@ -77,7 +84,9 @@ class BlobReplicator:
                     await self.sweep()
                 except Exception:  # scheduling must go on
                     log.exception("blobs_not_swept", throttle="blobs_not_swept")
-                await asyncio.sleep(max(SWEEP_S, min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S)))
+                pause_s = max(SWEEP_S, min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S))
+                self._due_s = began_s + pause_s
+                await asyncio.sleep(pause_s)
 
     # ---- holders
 
@@ -129,7 +138,10 @@ class BlobReplicator:
         return f"executor {executor.name}" if executor else f"master {holder}"
 
     def take_report(self, report: api.ReportBlobs) -> Orders:
+        """Raises Unavailable if the blobs belong to another history."""
         catalog, holder, now_s = self.catalog, report.holder, monotonic()
+        if report.history != self._replica.state.lineage(self._replica.raft.cluster_id)[-1].id:
+            raise Unavailable("this holder has not joined the history of the leader yet")
         inventory = catalog.inventories.get(holder)
         if report.is_first:
             inventory = catalog.begin_inventory(holder, report.series, report.machine, now_s)
@@ -137,18 +149,40 @@ class BlobReplicator:
             return Orders(is_known=False)
         inventory.seen_s, inventory.is_leaving = now_s, report.is_leaving
         if len(inventory.keys) < INVENTORY_MAX:
-            for key, spare_until_ms in report.added:
-                catalog.add_copy(holder, key, spare_until_ms, now_s)
+            for key in report.added:
+                catalog.add_copy(holder, key, now_s)
         for key in report.removed:
             catalog.remove_copy(holder, key)
         if report.added:
             self._notify()
         lacks_bytes = report.lacks_bytes if now_s >= self._settled_s else 0
-        places = self.places() if lacks_bytes or report.is_leaving else Places({}, ())
+        places = self.places() if lacks_bytes else Places({}, ())
         remove = catalog.take_removals(holder, lacks_bytes, lambda key: places.is_safe(catalog.entries[key], holder))
-        entries = (catalog.entries[key] for key in inventory.keys) if report.is_leaving else ()
-        last = sum(not places.of(one.holders) for one in entries if one.is_needed or now_s < one.touched_s + LINGER_S)
-        return Orders(True, int(self._interval_s * 1e3), tuple(remove), tuple(catalog.take_times(holder)), last)
+        awaited = self.awaited_copies(holder) if report.awaits_copies else 0
+        return Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
+
+    def awaited_copies(self, holder: str) -> int:
+        """Return how many blobs need further copies before an executor may go, or before another master than this
+        one may be replaced. It is 1 while the leader does not know yet.
+
+        While copies fail, nobody waits for spare blobs, and an executor waits only for its last copies."""
+        catalog, places = self.catalog, self.places()
+        inventory = catalog.inventories.get(holder)
+        if not (catalog.entries or self._has_references):
+            return 0
+        if inventory is None:
+            return int(not self.knows_holders)
+        is_master = holder in self.masters
+        if is_master and self._unsafe_at_s < inventory.began_s:
+            return 1
+        failures = (self._failures[one] for one in self._failures if one in places.all)
+        is_failing = any(monotonic() < until_s + FAILING_S for until_s, _, _ in failures)
+        keys = self._unsafe if is_master else inventory.keys
+        entries = (catalog.entries[key] for key in keys if key in catalog.entries)
+        lacking = [entry for entry in entries if entry.wants_copies and not places.is_safe(entry)]
+        if is_failing:
+            return sum(entry.use > Use.SPARE and (is_master or not places.of(entry.holders)) for entry in lacking)
+        return len(lacking)
 
     # ---- copies
 
@@ -185,7 +219,7 @@ class BlobReplicator:
 
     def replicate(self, places: Places, keys: Iterable[Key]) -> None:
         """Begin to copy blobs that are not safe. Raises the errors of `choose`, after it has begun the others."""
-        alike: dict[tuple[str, bool, frozenset[str]], list[Key]] = {}
+        alike: dict[tuple[str, Use, bool, frozenset[str]], list[Key]] = {}
         for key in keys:
             entry = self.catalog.entries.get(key)
             if (
@@ -193,9 +227,9 @@ class BlobReplicator:
                 and key not in self._copying
                 and (holders := frozenset(filter(places.live.__contains__, entry.holders)))
             ):
-                alike.setdefault((key.project, entry.is_scheduled, holders), []).append(key)
+                alike.setdefault((key.project, entry.use, entry.is_scheduled, holders), []).append(key)
         failure = None
-        for (project, _, holders), batch in alike.items():
+        for (project, _, _, holders), batch in alike.items():
             del batch[BLOBS_PER_REQUEST:]
             try:
                 target = self.choose(
@@ -232,30 +266,31 @@ class BlobReplicator:
 
     # ---- jobs
 
-    def note_job(self, uid: int, project: str, groups: Iterable[GroupSpec]) -> None:
-        """Note a new job, which may be archived before the next sweep."""
-        if keys := set(_keys(project, groups)):
-            self._jobs[uid] = keys
-
-    def check_stored(self, job: Job) -> None:
-        """Raise FailedPrecondition if a job cannot run again because its data is gone."""
-        entries, keys = self.catalog.entries, set(_keys(job.spec.project, all_groups(job.spec)))
-        if self.knows_holders and (gone := [key for key in keys if not (key in entries and entries[key].holders)]):
+    def check_stored(self, job: Job, values: Iterable[Blob] = ()) -> None:
+        """Raise FailedPrecondition if a job cannot run again because the data of its spec, or one of the values of
+        its steps, is gone. Otherwise keep that data until a sweep has seen the job."""
+        attached = (one.blob for group in all_groups(job.spec) for one in group.attachments)
+        gone = []
+        for key in {Key(job.spec.project, blob) for blob in (*attached, *values)}:
+            entry = self.catalog.entries.get(key)
+            if entry is not None and entry.holders:
+                entry.use, entry.touched_s = max(entry.use, Use.RETRY), monotonic()
+            else:
+                gone.append(key)
+        if gone and self.knows_holders:
             raise FailedPrecondition(
                 f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no "
                 "longer in the cluster: they were removed for room or after data.keep, or their machines are down; "
                 "submit the job again"
             )
 
-    def note_deletion(self, uid: int) -> None:
-        self._jobs.pop(uid, None)
-        if self.catalog.entries:
-            self._deleted.add(uid)
-
     async def sweep(self) -> None:
         """Find out which blobs are needed, begin to copy those that are not safe, and discard garbage."""
         async with self._sweeping:
             catalog, began_s = self.catalog, monotonic()
+            if began_s > self._due_s + self._config.lease.seconds / 2:
+                # this process was stopped, so clients could not renew their leases
+                self._settled_s = began_s + self._config.lease.seconds
             for id in [id for id, lease in catalog.leases.items() if lease.until_s < began_s]:
                 catalog.end_lease(id, began_s)
             for holder in [
@@ -264,70 +299,71 @@ class BlobReplicator:
                 catalog.forget_inventory(holder)
                 self._failures.pop(holder, None)
             knows_holders = self.knows_holders
-            if catalog.entries or self._jobs or self.census.has_needs:
+            if catalog.entries or self._has_references or any(self.census.counts.values()):
                 await self._sweep(began_s)
             if knows_holders:
+                self._unsafe_at_s = began_s
                 self.census.note_reports(are_leases_known=began_s > self._settled_s)
 
     async def _sweep(self, began_s: float) -> None:
-        catalog, now_ms = self.catalog, self._replica.proposer.wall_ms()
-        used, ended, scheduled = await self._find_used(now_ms)
-        deleted, self._deleted = self._deleted, set()
-        places, unsafe, spare = self.places(), [], []
+        catalog = self.catalog
+        found = await find_references(self._replica, self._archive)
+        self._has_references = bool(found.uses) or not found.has_archive
+        may_remove = found.has_archive and began_s > self._settled_s
+        # without all leases and all archived jobs, any blob may still be needed
+        unknown = Use.NONE if may_remove and not self._archive.has_lost_jobs else Use.RETRY
         async for key in in_slices(list(catalog.entries)):
-            if (entry := catalog.entries.get(key)) is None:
-                continue
-            catalog.forget_deleted(key, entry, deleted)
-            if entry.leases or key in used or key in scheduled:
-                catalog.set_needed(key, entry, began_s)
-                entry.is_scheduled = key in scheduled
-                if not places.is_safe(entry):
-                    unsafe.append(key)
-            elif entry.touched_s < began_s:  # else a job that is newer than `used` may refer to it
-                catalog.set_unneeded(key, entry)
-                if (key in ended or entry.spare_until_ms > now_ms) and entry.holders:
-                    spare.append((now_ms + self._config.keep.ms if key in ended else entry.spare_until_ms, key))
-                elif began_s > max(self._settled_s, entry.touched_s + LINGER_S) and key not in self._copying:
-                    catalog.discard(key, entry)
-        await self.census.count(unsafe, used | scheduled, places.live, len(spare), began_s)
-        await self.census.name_jobs(self._replica.state, self._jobs)
-        if began_s > self._settled_s:
-            await self._limit_spare(spare)
+            if key in catalog.entries:
+                self._update(key, found, unknown, began_s)
+        if may_remove:
+            await self._limit_spare(found, began_s)
+
+        places = self.places()
+        unsafe, at_risk, spare = [], [], 0
+        async for key, entry in in_slices(list(catalog.entries.items())):
+            spare += key in found.uses and not entry.is_needed
+            if entry.wants_copies and not places.is_safe(entry):
+                if entry.use == Use.ACTIVE:
+                    at_risk.append(key)
+                if not entry.holders.isdisjoint(places.live):
+                    unsafe.append((entry.use, key))
+        self._unsafe = [key for _, key in sorted(unsafe, key=lambda one: -one[0])]
+        await self.census.count(at_risk, found.active, places.live, spare, began_s)
+        await self.census.name_jobs(self._replica.state, found.jobs)
         if unsafe and self.knows_holders and len(self._calls) < REPAIRS_MAX:
             with suppress(TiflowError):  # the failures of the holders were logged
-                self.replicate(self.places(), unsafe[: REPAIRS_MAX * BLOBS_PER_REQUEST])
+                self.replicate(self.places(), self._unsafe[: REPAIRS_MAX * BLOBS_PER_REQUEST])
 
-    async def _find_used(self, now_ms: int) -> tuple[set[Key], set[Key], set[Key]]:
-        """Return the blobs of unfinished jobs, of ended jobs and ended groups of pools, and of schedules."""
-        state, used, ended = self._replica.state, set[Key](), set[Key]()
-        jobs, schedules = list(state.jobs.values()), list(state.schedules.values())
-        for uid in [uid for uid in self._jobs if uid not in state.job_ids]:
-            self.catalog.archive(uid, self._jobs.pop(uid), now_ms + self._config.keep.ms)
-        async for job in in_slices(jobs):
-            project, is_there = job.spec.project, job.uid in state.job_ids
-            if is_there and (job.spec.framework or job.uid not in self._jobs):  # only those can be updated
-                self.note_job(job.uid, project, all_groups(job.spec))
-            if is_there and (outcomes := state.steps.of(job.uid).blobs):
-                keys = _keys(project, all_groups(job.spec))
-                self._jobs[job.uid] = {*keys, *(Key(project, blob) for blob in outcomes.values())}
-            (ended if job.ended_at_ms else used).update(self._jobs.get(job.uid, ()))
-            if job.spec.open and is_there:
-                for group in state.groups_of(job):
-                    if group.spec is not None and group.spec.attachments:
-                        (ended if group.ended else used).update(_keys(project, (group.spec,)))
-        return used, ended, {key for one in schedules for key in _keys(one.spec.project, all_groups(one.spec))}
+    def _update(self, key: Key, found: References, unknown: Use, began_s: float) -> None:
+        """Set the use of a blob. Garbage is discarded only by the second sweep that finds no use for it, because a
+        sweep misses a job that was added while it ran."""
+        entry = self.catalog.entries[key]
+        use, _ = found.uses.get(key, (unknown, 0))
+        if entry.leases or use == Use.ACTIVE:
+            use, entry.touched_s, entry.was_evicted = Use.ACTIVE, began_s, False
+        elif entry.touched_s >= began_s:  # a job that is newer than `found` may refer to it
+            return
+        elif not entry.holders:
+            use = Use.NONE
+        was_garbage = entry.use == Use.NONE
+        entry.is_scheduled = key in found.scheduled
+        self.catalog.set_use(key, entry, use)
+        if use == Use.NONE and was_garbage and began_s > entry.touched_s + LINGER_S and key not in self._copying:
+            self.catalog.discard(key, entry)
 
-    async def _limit_spare(self, spare: list[tuple[int, Key]]) -> None:
-        """Discard the oldest spare blobs of projects that exceed their quota with them."""
-        size_bytes = Counter(self.catalog.needed_bytes)
-        async for _, key in in_slices(sorted(spare, key=lambda one: -one[0])):
+    async def _limit_spare(self, found: References, began_s: float) -> None:
+        """Discard blobs of ended jobs in the projects that exceed their quota with them: first the spare blobs, and
+        among equals the oldest."""
+        entries, size_bytes = self.catalog.entries, Counter(self.catalog.needed_bytes)
+        kept = [key async for key, entry in in_slices(list(entries.items())) if Use.NONE < entry.use < Use.RESULT]
+        kept.sort(key=lambda key: found.uses.get(key, (Use.RETRY, 0)), reverse=True)
+        async for key in in_slices(kept):
+            entry = entries.get(key)
+            if entry is None or entry.is_needed or began_s < entry.touched_s + LINGER_S:
+                continue
             size_bytes[key.project] += key.blob.size_bytes
-            if size_bytes[key.project] > self.quota_bytes(key.project) and not self.catalog.entries[key].is_needed:
-                self.catalog.discard(key, self.catalog.entries[key])
+            if size_bytes[key.project] > self.quota_bytes(key.project):
+                self.catalog.discard(key, entry)
 
     def quota_bytes(self, project: str) -> int:
         return self._replica.state.project(project).data_bytes_max or self._config.quota.bytes
-
-
-def _keys(project: str, groups: Iterable[GroupSpec]) -> Iterator[Key]:
-    return (Key(project, one.blob) for group in groups for one in group.attachments)

@@ -72,7 +72,7 @@ class Leader:
         self.pool_leases = PoolLeases(now_s)
         self.waits = Waits(replica.raft.cluster_id, now_s)
         self.watchers = Watchers()
-        self.blobs = BlobReplicator(replica, term.sessions)
+        self.blobs = BlobReplicator(replica, term.sessions, archive)
         self.members = MemberTracker(number, replica.machine, term.sessions, faults.fail_job)
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
@@ -131,7 +131,6 @@ class Leader:
     def job_deleted(self, uid: int) -> None:
         """Tell executors to remove the data of a job. An executor that misses the message asks later (`Kept`)."""
         self.term.spawn(self.dispatcher.send_deleted(pb.Deleted(job_uids=[uid])))
-        self.blobs.note_deletion(uid)
 
     # ---- tasks that wait for other jobs
 

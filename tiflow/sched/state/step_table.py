@@ -82,9 +82,9 @@ class StepTable(Struct):
         return -size_bytes
 
     def copy_of(self, uid: int) -> "StepTable":
-        """Return a table with the records of one job, without indexes."""
+        """Return a table with the records of one job, without indexes except `blobs`."""
         job = self.jobs.get(uid)
-        return StepTable({uid: JobSteps(job.steps.copy(), job.signals.copy())} if job else {})
+        return StepTable({uid: JobSteps(job.steps.copy(), job.signals.copy(), blobs=job.blobs.copy())} if job else {})
 
     def _index(self, uid: int, job: JobSteps, step: Step) -> None:
         number = step.spec.number

@@ -1,0 +1,59 @@
+"""Collects the blobs that schedules and jobs refer to, from the state and from the archive."""
+
+from collections.abc import Collection
+
+import structlog
+from msgspec import Struct
+
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import Unavailable
+from tiflow.master.archive.archive import Archive
+from tiflow.master.replica.replica import Replica
+from tiflow.sched.query.blobs import Use, needed_blobs
+from tiflow.sched.state.model import Schedule
+from tiflow.spec.blobs import Key
+from tiflow.spec.model import Millis
+
+log = structlog.get_logger()
+
+
+class References(Struct):
+    uses: dict[Key, tuple[Use, Millis]] = {}  #: the highest use of each blob, and the end of its last job
+    active: set[Key] = set()  #: the blobs with `Use.ACTIVE`
+    scheduled: set[Key] = set()
+    jobs: dict[int, Collection[Key]] = {}  #: the blobs of unfinished jobs, by uid
+    has_archive: bool = True  #: whether the archive could be read
+
+    def add(self, key: Key, use: Use, ended_at_ms: Millis) -> None:
+        self.uses[key] = max(self.uses.get(key, (Use.NONE, 0)), (use, ended_at_ms))
+        if use == Use.ACTIVE:
+            self.active.add(key)
+
+
+async def find_references(replica: Replica, archive: Archive) -> References:
+    """The archive is read last, so it has every job that has left the state in the meantime. It also still has a job
+    that has returned to the state."""
+    found = References()
+    async for owner, blobs in in_slices(needed_blobs(replica.state)):
+        ended_at_ms = 0
+        if isinstance(owner, Schedule):
+            found.scheduled.update(blobs)
+        elif owner.ended_at_ms:
+            ended_at_ms = owner.ended_at_ms
+        elif blobs:
+            found.jobs[owner.uid] = [key for key, use in blobs.items() if use == Use.ACTIVE]
+        for key, use in blobs.items():
+            found.add(key, use, ended_at_ms)
+
+    ended_after_ms = 0
+    if replica.clocks.is_trusted():  # no data expires by a clock that the other masters contradict
+        ended_after_ms = replica.proposer.wall_ms() - replica.config.data.keep.ms
+    try:
+        archived = await archive.blobs(ended_after_ms)
+    except Unavailable as error:
+        log.warning("blobs_not_removed", throttle="blobs_not_removed", reason=str(error))
+        archived, found.has_archive = [], False
+    async for key, use, ended_at_ms in in_slices(archived):
+        if use == Use.RESULT or ended_at_ms > ended_after_ms:
+            found.add(key, use, ended_at_ms)
+    return found
