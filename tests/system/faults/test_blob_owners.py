@@ -77,10 +77,12 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     assert [result.value for result in client.job(late).results()] == [2 * MIB]
 
 
-def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_path):
+def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_path, monkeypatch):
     config = CONFIG | {"metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client, gate = cluster.client(), tmp_path / "gate"
+    for name, value in cluster.client_environment().items():
+        monkeypatch.setenv(name, value)
 
     @tiflow.task
     def make() -> bytes:
@@ -92,7 +94,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
         gate.stat()
         return bytes(2 * size)
 
-    with tiflow.cluster(client):
+    with tiflow.cluster():
         order.options(id="order").submit()
     assert client.wait("order", timeout_s=LONG_S).state == "Failed"
     other = client.run_python(len, [DATA]).id

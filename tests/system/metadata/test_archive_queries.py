@@ -4,11 +4,15 @@ import sqlite3
 from contextlib import closing
 
 import sqlalchemy as sa
+from msgspec.structs import replace
 
 from tiflow.meta import archive_file
 from tiflow.meta.archive_file import ArchiveFile, Extent, Page
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import EventRow, JobRow
+from tiflow.sched.query.blobs import Use
+from tiflow.spec.blobs import Key
+from tiflow.spec.model import Blob
 
 JOBS = 20_000
 FILL = f"""
@@ -97,3 +101,18 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert [job.uid for job in archive.expirable(0, -2, (), 9)] == [1, 2]
 
         assert 0 < len(instructions) < JOBS
+
+
+def test_a_copy_of_an_archive_knows_the_blobs_of_its_jobs_and_what_was_lost(tmp_path):
+    shared, result, old = (Key("p", Blob(digit * 64, 1)) for digit in "123")
+    (tmp_path / "copy").mkdir()
+    with closing(ArchiveFile(tmp_path)) as archive, closing(ArchiveFile(tmp_path / "copy")) as copy:
+        archive.write(Page(0, 1, lost_at_ms=77))
+        append(archive, replace(record(1), blobs=((old, Use.RETRY),)))
+        append(archive, *(replace(record(uid), blobs=((shared, Use.SPARE),)) for uid in (2, 3, 4)))
+        append(archive, replace(record(1), blobs=((result, Use.RESULT),)), JobRecord(4, deleted=True))
+        append(archive, JobRecord(3, events=(EventRow(3, 9, 1, 0, "paused", ""),)))
+
+        assert copy.write(archive.read(0, archive.extent().position)).lost_at_ms == 77
+        assert copy.blobs(0) == archive.blobs(0) == [(shared, Use.SPARE, 3), (result, Use.RESULT, 1)]
+        assert copy.blobs(3) == [(result, Use.RESULT, 1)]

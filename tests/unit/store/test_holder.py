@@ -27,7 +27,6 @@ from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder
 from tiflow.store.local import DamagedBlob, Store
 
-
 NOW_MS, KEEP_MS = 1 << 40, MasterConfig().data.keep.ms
 
 
@@ -171,7 +170,7 @@ async def test_the_leader_gives_no_orders_for_the_blobs_of_another_history(tmp_p
     assert world.has(key) == (True, True)
 
 
-async def test_the_blobs_of_a_restore_belong_to_the_first_history_that_opens_the_store(tmp_path: Path):
+def test_the_blobs_of_a_restore_belong_to_the_first_history_that_opens_the_store(tmp_path: Path):
     files, key = BlobFiles(str(tmp_path / "blobs"), 0), key_of(b"data")
     files.make_directory("p")
     Incoming(key.blob, files.path(key)).append(b"data")
@@ -227,7 +226,7 @@ async def test_a_full_disk_gives_up_only_spare_blobs(tmp_path: Path, use: Use | 
 
     await world.put(b"x" * 10)
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
-    with pytest.raises(NoSpace, match="master m has no room for 20 B: its disk lacks 5 B"):
+    with pytest.raises(NoSpace, match="master m has no room for 20 B: its disk lacks 15 B"):
         await world.put(b"y" * 20)
 
 
