@@ -147,7 +147,7 @@ class Executor:
         message_bytes_max = BODY_BYTES_MAX + (1 << 20)  # the largest message is a request to a member, with headers
         server = grpc.aio.server(options=[*SERVER_OPTIONS, ("grpc.max_receive_message_length", message_bytes_max)])
         guarded = GuardedServer(server, self._gate.admit)
-        service = Server(self._context, self._runner.members, tls, self._startup.cgroup_mode)
+        service = Server(self._context, self._runner.members, self._blobs.store, tls, self._startup.cgroup_mode)
         add_ExecutorServicer_to_server(service, guarded)
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
         if not add_port(server, config.addr, tls):

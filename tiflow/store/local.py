@@ -87,6 +87,13 @@ class Store:
             self.blobs = await self._run(lambda: self._files.open(lineage))
             self.history = lineage[-1]
 
+    async def histories_set_aside(self) -> set[str]:
+        """Return the ids of the other histories that have blobs here. A store that is not open names none, because
+        it may not have inherited their blobs yet."""
+        if not self.is_open:
+            return set()
+        return await asyncio.to_thread(histories_in, self._files.root) - {self.history}
+
     def directory(self, project: str) -> str:
         """See `BlobFiles.directory`."""
         return self._files.directory(project)
@@ -151,7 +158,7 @@ class Store:
         if lacks_bytes := await self.lacks_bytes(missing):
             size = terminal.size(sum(key.blob.size_bytes for key in missing))
             message = f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}"
-            if await self._run(lambda: histories_in(self._files.root)) - {self.history}:
+            if await self.histories_set_aside():
                 message += ", and has data that is set aside (see `tiflow doctor`)"
             raise NoSpace(message)
         expected = self._expected.setdefault(project, {})

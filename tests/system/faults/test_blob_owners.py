@@ -55,7 +55,7 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     def restore() -> None:
         shutil.rmtree(raft)
         where = "--data-dir", str(tmp_path / "restored"), "--advertise-addr", cluster.addresses["m1"]
-        cluster.cli("raft", "restore", backup, *where, "--name", "m1", check=True)
+        cluster.cli("raft", "restore", backup, *where, "--peers", cluster.master_addrs, check=True)
         (tmp_path / "restored/raft").rename(raft)
 
     # a restored cluster gets the blob of its job, and removes only its own links

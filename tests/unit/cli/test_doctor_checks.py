@@ -142,7 +142,7 @@ def test_arguments_and_labels_are_masked():
 def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
     executors = {f"e{n:03}": SimpleNamespace(uid=f"e{n:03}") for n in range(250)}
     state, asked = SimpleNamespace(names={name: name for name in executors}, executors=executors), []
-    service = HostService(context_of(lone_replica(SimpleNamespace(state=state))))
+    service = HostService(context_of(lone_replica(SimpleNamespace(state=state))), None)
 
     async def answer(executor) -> HostInfo:
         asked.append(executor.uid)

@@ -44,10 +44,6 @@ def public_dir(data_dir: str) -> str:
     return f"{data_dir}/public"
 
 
-def blobs_dir(data_dir: str) -> str:
-    return f"{public_dir(data_dir)}/blobs"
-
-
 def data_dir_of(box: str) -> str:
     return box.rsplit("/", 2)[0]
 

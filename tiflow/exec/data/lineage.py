@@ -21,7 +21,6 @@ from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.data import layout, logs
 from tiflow.security.files import write_file
-from tiflow.store.files import histories_in
 
 #: The histories of a cluster, the oldest first: the id of each, and the revision after which it begins.
 Lineage: TypeAlias = tuple[tuple[str, int], ...]
@@ -65,17 +64,6 @@ class LineageStore:
         self._joined, self.lineage = joined, lineage
         return uids
 
-    def histories_set_aside(self) -> set[str]:
-        """Return the ids of the histories whose data is on the disk, but not in use."""
-        record = self._read()
-        if record is None:
-            return set()
-        found = histories_in(layout.blobs_dir(self._data_dir))
-        for directory in self._directories():
-            parts = (name.split(".") for name in os.listdir(directory))
-            found.update(part[1] for part in parts if len(part) > 1 and part[0].isdigit())
-        return found - {record.lineages[record.cluster_id][-1][0]}
-
     def _read(self) -> _Record | None:
         try:
             record = msgspec.json.decode(self._path.read_bytes(), type=_Record)
@@ -118,6 +106,12 @@ class LineageStore:
 
     def _directories(self) -> Iterator[str]:
         return filter(os.path.isdir, (f"{self._data_dir}/{kind}" for kind in layout.KINDS))
+
+
+def histories_set_aside(data_dir: str) -> set[str]:
+    """Return the ids of the histories whose jobs have directories that are set aside. Blocks."""
+    names = (path.name.split(".") for kind in layout.KINDS for path in Path(data_dir, kind).glob("[0-9]*.*"))
+    return {parts[1] for parts in names}
 
 
 def _owner(lineage: Lineage, uid: int) -> str:

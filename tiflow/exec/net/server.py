@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeAlias
@@ -19,7 +18,7 @@ from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
-from tiflow.exec.data.lineage import LineageStore
+from tiflow.exec.data.lineage import histories_set_aside
 from tiflow.exec.guardian import protocol
 from tiflow.exec.run.members import Members
 from tiflow.rpc import status
@@ -31,6 +30,7 @@ from tiflow.spec.diagnosis import HISTORIES_MAX
 from tiflow.spec.items import items_encode
 from tiflow.spec.masking import masked_settings
 from tiflow.spec.rules import check_id
+from tiflow.store.local import Store
 
 CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
@@ -44,7 +44,9 @@ _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 class Server(ExecutorServicer):  # type: ignore[misc]
     """The gRPC service. `tls` and `cgroup_mode` are shown to operators who inspect this host."""
 
-    def __init__(self, context: ExecutorContext, members: Members, tls: Tls | None, cgroup_mode: str) -> None:
+    def __init__(
+        self, context: ExecutorContext, members: Members, blobs: Store, tls: Tls | None, cgroup_mode: str
+    ) -> None:
         reserve_bytes = context.config.retention.disk_reserve.bytes
         self._inspect = partial(
             host_info, tls, context.data_dir, disk_reserve_bytes=reserve_bytes, cgroups=cgroup_mode
@@ -58,6 +60,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._boxes = context.boxes
         self._guardian = context.guardian
         self._members = members
+        self._blobs = blobs
         self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
         self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
@@ -143,9 +146,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         yield pb.Chunk(data=recent_lines())
 
     async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
-        set_aside: set[str] = set()
-        with suppress(OSError, FailedPrecondition):  # the other facts help to explain that
-            set_aside = await asyncio.to_thread(LineageStore(self._data_dir).histories_set_aside)
+        set_aside = await self._blobs.histories_set_aside()
+        if self._blobs.is_open:  # one command removes both kinds of data
+            set_aside |= await asyncio.to_thread(histories_set_aside, self._data_dir)
         host = self._inspect(set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]))
         if request.in_full:
             host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))

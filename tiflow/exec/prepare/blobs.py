@@ -41,7 +41,7 @@ class Blobs:
         self._data_dir = context.data_dir
         self._agent = context.agent
         self._masters = masters
-        files = BlobFiles(layout.blobs_dir(context.data_dir), config.retention.disk_reserve.bytes)
+        files = BlobFiles(f"{layout.public_dir(context.data_dir)}/blobs", config.retention.disk_reserve.bytes)
         self.store = Store(f"executor {config.name}", files)
         self.holder = Holder(
             context.uid,

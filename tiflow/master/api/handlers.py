@@ -57,7 +57,7 @@ class Services:
         self.projects = ProjectService(context)
         self.executors = ExecutorService(context, activity)
         self.masters = MasterService(context, storage, holder, upgrade_timer)
-        self.hosts = HostService(context)
+        self.hosts = HostService(context, holder.store)
         self.overview = OverviewService(context, self.jobs, activity, storage, open_join)
         self.status = StatusService(context, self.overview, self.masters)
         self.events = EventLog(context.machine, context.raft)

@@ -25,7 +25,7 @@ from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
 from tiflow.spec.diagnosis import HISTORIES_MAX, HostInfo
 from tiflow.spec.masking import masked_settings
-from tiflow.store.files import histories_in
+from tiflow.store.local import Store
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
@@ -36,7 +36,8 @@ _OPTIONS = channel_options([("grpc.max_receive_message_length", REPLY_BYTES_MAX)
 
 
 class HostService:
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, blobs: Store) -> None:
+        self._blobs = blobs
         self._config = config = context.config
         self._raft = context.raft
         self._machine = context.machine
@@ -48,11 +49,11 @@ class HostService:
         self._reused_until_s = 0.0
 
     async def inspect_master(self, request: api.InspectMaster, caller: Caller) -> HostInfo:
-        return await self._ask_master(request) or self._own()
+        return await self._ask_master(request) or await self._own()
 
     async def report_master(self, request: api.ReportMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or replace(
-            self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
+            await self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
         )
 
     async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
@@ -78,12 +79,9 @@ class HostService:
                 raise FailedPrecondition(f"executor {name} is gone; read the log on its machine, {gone.address}")
         raise NotFound(f"executor {name[:128]} not found; `tiflow executor list` lists the executors")
 
-    def _own(self) -> HostInfo:
+    async def _own(self) -> HostInfo:
         fsync_s = self._raft.fsync_seconds.percentile(99)
-        history = self._machine.state.lineage(self._raft.cluster_id)[-1].id
-        set_aside: set[str] = set()
-        if history and self._machine.state.revision:  # otherwise this master does not know its own history yet
-            set_aside = histories_in(f"{self._config.data_dir}/blobs") - {history}
+        set_aside = await self._blobs.histories_set_aside()
         return host_info(
             self._credentials if isinstance(self._credentials, Tls) else None,
             name=self._config.name,
