@@ -23,8 +23,9 @@ from tiflow.rpc.status import from_rpc_error
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
-from tiflow.spec.diagnosis import HostInfo
+from tiflow.spec.diagnosis import HISTORIES_MAX, HostInfo
 from tiflow.spec.masking import masked_settings
+from tiflow.store.local import Store
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
@@ -35,7 +36,8 @@ _OPTIONS = channel_options([("grpc.max_receive_message_length", REPLY_BYTES_MAX)
 
 
 class HostService:
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, blobs: Store) -> None:
+        self._blobs = blobs
         self._config = config = context.config
         self._raft = context.raft
         self._machine = context.machine
@@ -47,11 +49,11 @@ class HostService:
         self._reused_until_s = 0.0
 
     async def inspect_master(self, request: api.InspectMaster, caller: Caller) -> HostInfo:
-        return await self._ask_master(request) or self._own()
+        return await self._ask_master(request) or await self._own()
 
     async def report_master(self, request: api.ReportMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or replace(
-            self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
+            await self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
         )
 
     async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
@@ -77,13 +79,15 @@ class HostService:
                 raise FailedPrecondition(f"executor {name} is gone; read the log on its machine, {gone.address}")
         raise NotFound(f"executor {name[:128]} not found; `tiflow executor list` lists the executors")
 
-    def _own(self) -> HostInfo:
+    async def _own(self) -> HostInfo:
         fsync_s = self._raft.fsync_seconds.percentile(99)
+        set_aside = await self._blobs.histories_set_aside()
         return host_info(
             self._credentials if isinstance(self._credentials, Tls) else None,
             name=self._config.name,
             address=self._config.advertise_addr,
             fsync_ms=fsync_s and fsync_s * 1_000,
+            set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]),
         )
 
     async def _ask_master(self, request: api.InspectMaster | api.ReportMaster) -> HostInfo | None:
