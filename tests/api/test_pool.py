@@ -630,7 +630,7 @@ def run_python(cluster: Cluster, *argv: str, input: str | None = None, cwd: Path
             "PYTHONPATH": str(REPOSITORY),
             "TIFLOW_MASTER_ADDRS": cluster.master_addrs,
             "PATH": os.defpath,
-            "TIFLOW_TOKEN": cluster.admin_token(),
+            "TIFLOW_TOKEN": cluster.user_token,
         },
     )
     assert done.returncode == 0, done.stderr

@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.spec.items import items_encode
@@ -11,6 +13,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
 WORK = str(Path(marks.__file__).parent)
 
 
+@pytest.mark.usefixtures("admin")
 def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     shown = cluster.cli(
         "project", "set", "team", "--slots", "1", "--jobs", "1", "--weight", "3", "--json", check=True
@@ -24,9 +27,11 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     file.write_text('argv = ["sleep", "600"]\ncount = 20\nproject = "team"\n')
     cluster.cli("job", "submit", str(file), "--id", "first", check=True)
     client = cluster.client()
-    eventually(lambda: client.get("first").running)
-    assert client.get("first").running == 1, "there are two slots, and the quota is one"
-    assert "project team has reached its quota of 1 slots" in cluster.cli("job", "get", "first", check=True).stdout
+    eventually(lambda: client.get("team:first").running)
+    assert client.get("team:first").running == 1, "there are two slots, and the quota is one"
+    assert (
+        "project team has reached its quota of 1 slots" in cluster.cli("job", "get", "team:first", check=True).stdout
+    )
 
     refused = cluster.cli("job", "submit", str(file), "--id", "second")
     assert (refused.returncode, "1 jobs have not ended, and its quota is 1 jobs" in refused.stderr) == (6, True)
@@ -34,8 +39,8 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     file.write_text(unknown)
     assert cluster.cli("job", "submit", str(file)).returncode == 3
     assert cluster.cli("project", "delete", "team").returncode == 5
-    client.cancel("first")
-    eventually(lambda: client.get("first").ended)
+    client.cancel("team:first")
+    eventually(lambda: client.get("team:first").ended)
     cluster.cli("project", "delete", "team", check=True)
     assert "team" not in [one.name for one in client.projects.list()]
 

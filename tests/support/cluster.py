@@ -207,6 +207,7 @@ class Cluster:
         self.directory = Path(data_dir or tempfile.mkdtemp(prefix="tiflow-cluster-"))
         self.directory.mkdir(parents=True, exist_ok=True)
         self._token = uuid4().hex
+        self.user_token = ""  #: with which commands and `Http.of` call; "": that of the administrator
         self._env = self._environment(env or {})
         self._forks = not env  # modules that are already loaded would ignore the variables
         self._slots = slots
@@ -483,7 +484,10 @@ class Cluster:
 
     def client_environment(self) -> dict[str, str]:
         """Return the variables with which commands use this cluster."""
-        return {"TIFLOW_MASTER_ADDRS": self.master_addrs} | self._tls_environment()
+        variables = {"TIFLOW_MASTER_ADDRS": self.master_addrs} | self._tls_environment()
+        if self.user_token:
+            variables["TIFLOW_TOKEN"] = self.user_token
+        return variables
 
     def client(self, **options: Any) -> tiflow.Client:
         """Return a new client. It is closed when the cluster stops."""

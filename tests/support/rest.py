@@ -17,8 +17,8 @@ class Http:
 
     @classmethod
     def of(cls, cluster: Cluster, name: str = "m1") -> Self:
-        """Return an administrator's client of a master."""
-        return cls(cluster.http_addresses[name], token=cluster.admin_token(name))
+        """Return a client of a master, by default that of an administrator."""
+        return cls(cluster.http_addresses[name], token=cluster.user_token or cluster.admin_token(name))
 
     @property
     def proof(self) -> dict[str, str]:

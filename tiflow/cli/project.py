@@ -95,7 +95,9 @@ def get(names: tuple[str, ...]) -> int:
 @project.command()
 @click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
 def delete(names: tuple[str, ...]) -> int:
-    """Delete projects whose jobs have all ended. `default` is reset instead.
+    """Delete projects with their tokens, secrets, schedules and jobs.
+
+    All jobs must have ended. A token with several projects loses the deleted ones. `default` is reset instead.
 
     \b
     Example: tiflow project delete research

@@ -64,7 +64,8 @@ class Projects:
         raise NotFound(f"project {name} not found; `tiflow project list` lists the projects")
 
     def delete(self, name: str) -> None:
-        """Delete a project. The default project is reset to its defaults instead.
+        """Delete a project with its tokens, secrets, schedules and ended jobs. A token with several projects loses
+        this one. The default project is reset to its default quotas instead.
 
         Raises:
             FailedPrecondition: Jobs of the project have not ended.

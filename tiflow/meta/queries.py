@@ -111,6 +111,19 @@ class History:
         rows = self._read(lambda connection: connection.execute(query).all())
         return {ArchivedJob(id, row.uid, row.state): row.token for row in rows}
 
+    def ended_in(self, project: str, after: tuple[str, int]) -> list[tuple[str, int]]:
+        """Return the next ids and uids of the ended jobs of a project other than the default one."""
+        after_id, after_uid = after
+        # the keys of a project are adjacent in the index, and ";" follows ":" in ASCII
+        query = sa.select(JOBS.c.id, JOBS.c.uid).where(
+            JOBS.c.id >= (after_id or f"{project}:"),
+            JOBS.c.id < f"{project};",
+            sa.or_(JOBS.c.id > after_id, JOBS.c.uid > after_uid),
+            HAS_ENDED,
+        )
+        query = query.order_by(JOBS.c.id, JOBS.c.uid).limit(LIMIT_MAX)
+        return self._read(lambda connection: [(row.id, row.uid) for row in connection.execute(query)])
+
     def submissions(self, clients_max: int) -> list[tuple[str, str, int]]:
         """Return token, id and uid of the newest ended job of each of the most recent clients, the oldest first."""
         query = sa.select(JOBS.c.token, JOBS.c.id, JOBS.c.uid).where(HAS_ENDED).order_by(JOBS.c.uid.desc())

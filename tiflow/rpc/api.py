@@ -576,7 +576,9 @@ class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):
 
 
 class DeleteProject(Request[None], frozen=True):
-    right = Right(OPERATOR)
+    """Delete a project with its tokens, secrets, schedules and ended jobs."""
+
+    right = Right(ADMIN)
     name: Text
 
 

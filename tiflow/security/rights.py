@@ -131,7 +131,7 @@ RIGHTS: Final = {
     "GET /api/v1/projects": _VIEW,
     "GET /api/v1/projects/{name}": _VIEW,
     "PUT /api/v1/projects/{name}": _OPERATE,
-    "DELETE /api/v1/projects/{name}": _OPERATE,
+    "DELETE /api/v1/projects/{name}": _ADMINISTER,
     "GET /api/v1/executors": _VIEW,
     "POST /api/v1/executors/register": _ADMINISTER,
     "GET /api/v1/executors/{name}": _VIEW,

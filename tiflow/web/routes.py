@@ -126,7 +126,7 @@ ROUTES = (
     direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
     RestRoute("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),
     direct("PUT", "projects/{name}", "Create or change a project", api.SetProject, (429,)),
-    direct("DELETE", "projects/{name}", "Delete a project", api.DeleteProject, (409,)),
+    direct("DELETE", "projects/{name}", "Delete a project and all that it owns", api.DeleteProject, (409,)),
 
     RestRoute("GET", "executors", "List executors", cluster.list_executors, cluster.Executors,
               cluster.ExecutorFilter),

@@ -269,7 +269,9 @@ class Recorder:
         for number in range(4):
             self.register(number, boot=0)
         self.use_rare_fields()
-        self.propose(SetProject("team", 90, 5_000, 50, 3), SetProject("gone"), DeleteProject("gone"))
+        self.propose(SetProject("team", 90, 5_000, 50, 3), SetProject("gone"), SetProject("going"))
+        self.propose(AddToken(AccessToken("going", b"0", "ci", "viewer", ("going",))), DeleteProject("going"))
+        self.propose(DeleteProject("gone"), DeleteProject("gone", has_no_jobs=True))
         for name in ("tick", "tock", "gone"):
             self.propose(self.schedule(name))
         self.propose(DeleteSchedule("gone"))

@@ -296,6 +296,8 @@ class Rules(Base):
     @rule(name=projects)
     def delete_project(self, name: str) -> None:
         self.apply(DeleteProject(name))
+        if name != "default":
+            self.apply(DeleteProject(name, has_no_jobs=True))
 
     # Schedules. They use the wall clock, which is `now_ms` here and may step back.
 

@@ -216,7 +216,12 @@ class ReferenceModel:
                 assert reply.value.data_bytes_max == command.data_bytes_max
             case DeleteProject():
                 assert command.name == "default" or not self.usage(command.name)[0]
-                self.projects.pop(command.name)
+                if not command.has_no_jobs:
+                    self.projects.pop(command.name, None)
+                if command.name != "default" and not command.has_no_jobs:
+                    self.schedules = {
+                        name: one for name, one in self.schedules.items() if one.command.spec.project != command.name
+                    }
                 self.projects.setdefault("default", SetProject("default"))
             case PutSchedule():
                 uid = reply.value.uid

@@ -13,7 +13,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.plan.shares import fair_shares
-from tiflow.sched.state.commands import CancelJob, DeleteProject, Place, PlaceTasks, SetProject, SubmitJob
+from tiflow.sched.state.commands import CancelJob, DeleteJob, DeleteProject, Place, PlaceTasks, SetProject, SubmitJob
 from tiflow.sched.state.model import Job, Placement
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -123,6 +123,8 @@ def test_projects_can_be_changed_and_deleted_and_survive_a_restart(cluster):
         cluster.apply(DeleteProject("p"))
     cluster.apply(CancelJob("a"))
     cluster.apply(DeleteProject("p"))
+    cluster.apply(DeleteJob("a"))
+    cluster.apply(DeleteProject("p", has_no_jobs=True))
     with pytest.raises(NotFound):
         cluster.apply(DeleteProject("p"))
     cluster.apply(DeleteProject("default"))

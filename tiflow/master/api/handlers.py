@@ -54,7 +54,7 @@ class Services:
         self.pools = PoolService(context)
         self.members = MemberService(context, self.jobs)
         self.schedules = ScheduleService(context, self.jobs)
-        self.projects = ProjectService(context)
+        self.projects = ProjectService(context, self.jobs)
         self.executors = ExecutorService(context, activity)
         self.masters = MasterService(context, storage, holder, upgrade_timer)
         self.hosts = HostService(context, holder.store)

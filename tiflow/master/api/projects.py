@@ -1,21 +1,34 @@
 """The handlers of the requests about projects."""
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
+from tiflow.master.api.jobs import JobService
+from tiflow.master.archive.archive import Archive
+from tiflow.master.archive.mirror import Mirror
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
+from tiflow.meta.queries import History
 from tiflow.rpc import api
 from tiflow.sched.state.commands import DeleteProject, SetProject
 from tiflow.sched.state.commit import State
 from tiflow.security.principal import Caller
+from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.views import ProjectInfo
 
 
 class ProjectService:
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, jobs: JobService) -> None:
         self._context = context
         self._proposer = context.proposer
+        self._jobs = jobs
+        self._scope = Scope("deletions of projects")
+        self._deletions: dict[str, asyncio.Task[None]] = {}  #: by project, while its jobs are being deleted
 
     async def set_project(self, request: api.SetProject, caller: Caller) -> ProjectInfo:
         leader = self._context.leader
@@ -30,7 +43,59 @@ class ProjectService:
         ]
 
     async def delete_project(self, request: api.DeleteProject, caller: Caller) -> None:
-        await self._proposer.propose(DeleteProject(request.name))
+        name, leader = request.name, self._context.leader
+        self._check_no_configured_token(name)
+        await self._proposer.propose(DeleteProject(name))
+        if name == DEFAULT_PROJECT:
+            return
+        leader.dispatcher.send_access()
+        self._context.authenticator.end_invalid()
+        leader.blobs.end_leases(name)
+        # many jobs take longer than the caller waits, so a repeated request joins the deletion
+        if name not in self._deletions:
+            deletion = self._scope.spawn_contained(self._delete_jobs(name, caller), expected=(TiflowError,))
+            deletion.add_done_callback(lambda _: self._deletions.pop(name))
+            self._deletions[name] = deletion
+        await asyncio.shield(self._deletions[name])
+
+    def _check_no_configured_token(self, project: str) -> None:
+        """No command can change a token in the settings, so it would be valid for the next project with this name."""
+        for token in self._context.identity.configured:
+            is_valid = not self._context.authenticator.tokens[token.id].revoked_at_ms
+            if is_valid and project in token.projects and project != DEFAULT_PROJECT:
+                raise FailedPrecondition(
+                    f"project {project}: the token {token.name} in the settings of the masters names it; remove the "
+                    f"project from that token, or run `tiflow token revoke {token.id}`"
+                )
+
+    async def _delete_jobs(self, project: str, caller: Caller) -> None:
+        """Delete the ended jobs of a deleted project, and free its name. Jobs move from the state to the archive and
+        then to the metadata database, so this order misses none."""
+        state, archive = self._context.state, self._context.archive
+        if archive is None:
+            raise Unavailable("this master is no longer the leader; try again")
+        in_state = [(state.job_ids[uid], uid) for summary in state.summaries((project,)) for uid in summary.states]
+        await self._delete(in_state, caller)
+        await self._delete_stored(archive, project, caller)
+        if archive.mirror_of_expired is not None:
+            await self._delete_stored(archive.mirror_of_expired, project, caller)
+        # the state reserves the ids of archived jobs, even if the archive has lost them
+        reserved = self._context.state.archived_jobs.uids
+        await self._delete([(id, 0) for id in reserved if names.project_in(id) == project], caller)
+        await self._proposer.propose(DeleteProject(project, has_no_jobs=True))
+        if project in self._context.state.access.deleting_projects:
+            raise Unavailable(f"a job of project {project} was changed during its deletion; try again")
+
+    async def _delete_stored(self, store: Archive | Mirror, project: str, caller: Caller) -> None:
+        last = ("", 0)
+        while jobs := await store.read(partial(History.ended_in, project=project, after=last)):
+            await self._delete(jobs, caller)
+            last = jobs[-1]
+
+    async def _delete(self, jobs: Iterable[tuple[str, int]], caller: Caller) -> None:
+        for id, uid in jobs:
+            with suppress(NotFound):
+                await self._jobs.delete_job(api.DeleteJob(id, uid), caller)
 
 
 def project_info(state: State, name: str, blobs: BlobReplicator | None) -> ProjectInfo:

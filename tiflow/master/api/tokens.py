@@ -57,7 +57,7 @@ class TokenService:
     async def list_tokens(self, request: api.ListTokens, caller: Caller) -> list[TokenInfo]:
         await self._context.read()
         tokens = sorted(self._authenticator.tokens.values(), key=lambda one: (one.name, one.created_at_ms))
-        return [self._info(token) async for token in in_slices(tokens)]
+        return [self._info(token) async for token in in_slices(tokens) if not token.is_deleted]
 
     async def revoke_token(self, request: api.RevokeToken, caller: Caller) -> TokenInfo:
         await self._context.read()

@@ -187,8 +187,15 @@ class Authenticator:
             return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
         if proof != RENEWAL and 0 < principal.expires_at_ms <= self._wall_ms():
             return _has_ended(principal, "has expired")
-        if proof == "token" and (token := self.tokens.get(principal.proof_id)) and token.revoked_at_ms:
-            return _has_ended(principal, "was revoked")
+        if proof == "token" and (token := self.tokens.get(principal.proof_id)):
+            if token.is_deleted or not set(principal.projects) <= set(token.projects):
+                return _has_ended(principal, "was for a project that has been deleted")
+            if token.revoked_at_ms:
+                return _has_ended(principal, "was revoked")
+        if proof == "certificate":
+            for project in principal.projects:
+                if principal.issued_at_ms <= self._machine.state.access.deleted_projects.get(project, -1):
+                    return _has_ended(principal, f"is older than the deletion of the project {project}")
         if proof in ("certificate", RENEWAL) and (
             at_ms := self._machine.state.access.revoked_names.get(principal.name)
         ):

@@ -284,6 +284,11 @@ class BlobReplicator:
                 "submit the job again"
             )
 
+    def end_leases(self, project: str) -> None:
+        """Let the next sweeps discard the values that clients have put into a deleted project."""
+        for id in [id for id, lease in self.catalog.leases.items() if lease.project == project]:
+            self.catalog.end_lease(id, monotonic())
+
     async def sweep(self) -> None:
         """Find out which blobs are needed, begin to copy those that are not safe, and discard garbage."""
         async with self._sweeping:

@@ -15,6 +15,7 @@ from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import (
     AnyCommand,
+    DeleteProject,
     DrainExecutor,
     ExpireExecutor,
     FireSchedule,
@@ -77,6 +78,9 @@ class EventLog:
         """This is a part of `apply`, so the frequent case does as little as possible."""
         if type(command) in _CLUSTER_COMMANDS and (event := _cluster_event(draft, command)):
             self._append(event)
+        if type(command) is DeleteProject and command.name in draft.access.deleting_projects:
+            # the next project with this name must not see them
+            self._events = deque(event for event in self._events if event.project != command.name)
         if draft.new_events:
             for job in draft.jobs.values():
                 self._note_job(draft, job)

@@ -5,6 +5,7 @@ from collections.abc import Container, Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from tiflow.sched.apply.projects import check_not_deleted
 from tiflow.sched.state.commands import (
     AddToken,
     AdmitExecutor,
@@ -37,6 +38,8 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
         if known.digest != token.digest:
             raise AlreadyExists(f"token {token.id} already exists; create another one")
         return known
+    for project in token.projects:
+        check_not_deleted(state, project)
     kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.limits.tokens_kept_ms))
     if len(kept) >= state.limits.tokens_max:
         raise ResourceExhausted(
@@ -104,6 +107,7 @@ def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
 
 
 def put_secret(draft: Draft, command: PutSecret) -> Secret:
+    check_not_deleted(draft.state, command.secret.name.partition("/")[0])
     limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
     secrets = draft.access.secrets | {secret.name: secret}
     if (

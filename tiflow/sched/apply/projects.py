@@ -1,16 +1,24 @@
 """Projects: the quotas and the weight that a set of jobs shares."""
 
+from msgspec.structs import replace
+
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.state.commands import DeleteProject, SetProject
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Project
+from tiflow.sched.state.model import AccessToken, Project
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_specs
-from tiflow.spec.model import DEFAULT_PROJECT, JobSpec
+from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Millis
+from tiflow.spec.names import project_in
 
 
 def set_project(draft: Draft, command: SetProject) -> Project:
     """Create or change a project, and return it."""
+    if command.name in draft.state.access.deleting_projects:
+        raise FailedPrecondition(
+            f"project {command.name} was deleted, but some of its jobs are left; finish the deletion with "
+            f"`tiflow project delete {command.name}`"
+        )
     if command.name not in draft.state.projects and len(draft.state.projects) >= draft.state.limits.projects_max:
         raise ResourceExhausted(f"at most {draft.state.limits.projects_max} projects can exist; delete some")
     project = Project(
@@ -27,13 +35,55 @@ def set_project(draft: Draft, command: SetProject) -> Project:
 
 
 def delete_project(draft: Draft, command: DeleteProject) -> None:
-    state = draft.state
-    live = state.usage_of(command.name).jobs
-    if live and command.name != DEFAULT_PROJECT:
-        raise FailedPrecondition(f"project {command.name} has {live} jobs that have not ended; cancel them first")
-    if command.name not in state.projects and command.name != DEFAULT_PROJECT:
-        raise NotFound(f"project {command.name[:140]} not found; `tiflow project list` lists the projects")
-    draft.projects[command.name] = None
+    state, name = draft.state, command.name
+    if name == DEFAULT_PROJECT:
+        draft.projects[name] = None
+    elif name in state.access.deleting_projects:
+        if command.has_no_jobs and name not in state.summary_of:
+            others = tuple(one for one in state.access.deleting_projects if one != name)
+            draft.access = replace(draft.access, deleting_projects=others)
+    elif name not in state.projects:
+        raise NotFound(f"project {name[:140]} not found; `tiflow project list` lists the projects")
+    elif not command.has_no_jobs:  # otherwise the command is a late repeat, and this is a new project
+        _begin_deletion(draft, name)
+
+
+def _begin_deletion(draft: Draft, name: str) -> None:
+    state, access = draft.state, draft.access
+    if live := state.usage_of(name).jobs:
+        raise FailedPrecondition(
+            f"project {name} has {live} jobs that have not ended; cancel them first, with "
+            f"`tiflow job cancel --all --project {name}`"
+        )
+    if name not in access.deleted_projects and len(access.deleted_projects) >= state.limits.revoked_names_max:
+        raise ResourceExhausted(f"at most {state.limits.revoked_names_max} names of projects can be deleted")
+    draft.projects[name] = None
+    draft.schedules.update((key, None) for key, one in state.schedules.items() if one.spec.project == name)
+    draft.submissions.update((client, None) for client in state.submissions if project_in(client) == name)
+    draft.access = replace(
+        access,
+        tokens=tuple(_without_project(token, name, state.wall_ms) for token in access.tokens),
+        secrets={key: secret for key, secret in access.secrets.items() if not key.startswith(f"{name}/")},
+        revoked_revision=state.revision,
+        deleted_projects=access.deleted_projects | {name: state.wall_ms},
+        deleting_projects=(*access.deleting_projects, name),
+    )
+
+
+def _without_project(token: AccessToken, project: str, wall_ms: Millis) -> AccessToken:
+    if project not in token.projects:
+        return token
+    if others := tuple(one for one in token.projects if one != project):
+        return replace(token, projects=others)
+    # it keeps its project, because a token without projects has all of them
+    return replace(token, revoked_at_ms=token.revoked_at_ms or wall_ms, is_deleted=True)
+
+
+def check_not_deleted(state: Tables, project: str) -> None:
+    """Raise NotFound for a deleted project. A request that was under way during the deletion must not leave
+    anything to the next project with this name."""
+    if project in state.access.deleted_projects and project not in state.projects:
+        raise NotFound(f"project {project} not found, because it was deleted")
 
 
 def check_quotas(state: Tables, spec: JobSpec) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import AlreadyExists, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
 from tiflow.sched.apply.jobs import Submitted, cancel, check_specs, start_job, submit_once
+from tiflow.sched.apply.projects import check_not_deleted
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     FireSchedule,
@@ -30,6 +31,7 @@ PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     """Create a schedule. Return it, or the one that was created before with the same token."""
     state = draft.state
+    check_not_deleted(state, command.spec.project)
     known = state.schedules.get(command.name)
     if known is not None and known.token == command.token:
         return known

@@ -242,9 +242,12 @@ class SetProject(Record, frozen=True, tag=14):
 
 
 class DeleteProject(Record, frozen=True, tag=23):
-    """Delete a project. Rejected while it has active jobs. The default project is reset instead. Idempotent."""
+    """Delete a project with its tokens, secrets and schedules. Rejected while it has active jobs. The leader then
+    deletes its ended jobs, and repeats the command with `has_no_jobs`, which frees the name. The default project is
+    reset instead. Idempotent."""
 
     name: str
+    has_no_jobs: bool = False  #: whether the leader has found none in the archive and in the metadata database
 
 
 class PutSchedule(Record, frozen=True, tag=15):

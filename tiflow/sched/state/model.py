@@ -400,6 +400,8 @@ class AccessToken(Record, frozen=True):
     revoked_at_ms: Millis = 0
     used_by: bytes = b""  #: digest of the key of the executor that has joined with it
     is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+    #: whether it was deleted with its only project. It stays for a while as a revoked token, so that its streams end
+    is_deleted: bool = False
 
 
 class Secret(Record, frozen=True):
@@ -446,6 +448,10 @@ class Access(Record, frozen=True):
     revoked_revision: int = 0  #: of the last command that took rights away
     secrets: dict[str, Secret] = {}  #: by name
     open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
+    #: when each project was last deleted, by the wall clock. Older certificates that name the project are refused
+    deleted_projects: dict[str, Millis] = {}
+    #: deleted projects that may still have ended jobs. Their names cannot be used until these jobs are deleted, too
+    deleting_projects: tuple[str, ...] = ()
 
     def token(self, id: str) -> AccessToken | None:
         return next((one for one in self.tokens if one.id == id), None)
