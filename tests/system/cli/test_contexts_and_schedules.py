@@ -33,7 +33,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
 
     with tiflow.Client(context="prod") as client, client.executor() as pool:
         assert client.whoami().name == "ada"
-        assert pool.submit(lambda: client.whoami().name).result(60) == f"job/{pool.id}"
+        assert pool.submit(lambda: client.whoami().name).result(60) == f"job/research:{pool.id}"
         client.schedules.create("own", spec, "@yearly")
         ids = pool.id, client.submit(spec).id, client.schedules.trigger("own").id
         assert {client.get(id).project for id in ids} == {"research"}
@@ -41,8 +41,9 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
 
     def project(line: str) -> str:
         assert main(f"--context prod {line} -q".split()) == 0
-        name, client = capfd.readouterr().out.strip(), cluster.client()
-        return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
+        name = capfd.readouterr().out.strip()
+        with tiflow.Client(context="prod") as client:
+            return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
 
     monkeypatch.chdir(cluster.directory)
     for line in ("job submit job.toml", "job run job.toml", "schedule create {} --cron @yearly --file job.toml"):
@@ -58,20 +59,23 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
     create = "create s --cron @yearly --file job.toml --project research --keep 7 --paused"
     assert len(run(f"{create} --dry-run")["times_ms"]) == 5
     run(create)
-    first = client.schedules.trigger("s")
+    first = client.schedules.trigger("research:s")
     first.wait(timeout_s=60)
 
-    assert run("update s --keep 1 --dry-run")["keep"] == 1
-    changed = run("update s --timezone Asia/Tokyo")
+    assert run("update research:s --keep 1 --dry-run")["keep"] == 1
+    changed = run("update research:s --timezone Asia/Tokyo")
     assert [changed[key] for key in ("cron", "timezone", "keep", "paused")] == ["0 0 1 1 *", "Asia/Tokyo", 7, True]
     (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
-    run("update s --file new.toml")
-    second = client.schedules.trigger("s")
+    run("update research:s --file new.toml")
+    second = client.schedules.trigger("research:s")
     assert second.wait(timeout_s=60).project == "research"
-    assert [(one["id"], one["state"]) for one in run("runs s")] == [(second.id, "Failed"), (first.id, "Finished")]
+    assert [(one["id"], one["state"]) for one in run("runs research:s")] == [
+        (second.id, "Failed"),
+        (first.id, "Finished"),
+    ]
 
-    done = cluster.cli("schedule", "delete", "missing", "s")
-    assert (done.returncode, done.stdout) == (3, "deleted schedule s\n")
+    done = cluster.cli("schedule", "delete", "missing", "research:s")
+    assert (done.returncode, done.stdout) == (3, "deleted schedule research:s\n")
 
 
 def test_concurrent_changes_of_a_schedule_all_take_effect(cluster: Cluster):

@@ -55,10 +55,12 @@ def test_filters_find_active_and_archived_jobs(cluster: Cluster):
     at_ms, before_uid = client.get("old-label").submitted_at_ms, client.get("new-label").uid + 1
     everything = client.list(before_uid=before_uid)
     cases: list[tuple[dict[str, Any], list[str]]] = [
-        ({"project": "red"}, ["new-red", "old-red"]),
-        ({"labels": {"team": "a"}}, ["new-label", "old-label", "old-red"]),
-        ({"labels": {"team": "a"}, "project": ["red", "blue"]}, ["old-red"]),
-        ({"state": ["paused", "CANCELED", "failed"], "search": "-red"}, ["new-red", "old-red"]),
+        ({"project": "red"}, ["red:new-red", "red:old-red"]),
+        ({"labels": {"team": "a"}}, ["new-label", "old-label", "red:old-red"]),
+        ({"labels": {"team": "a"}, "project": ["red", "blue"]}, ["red:old-red"]),
+        ({"state": ["paused", "CANCELED", "failed"], "search": "-red"}, ["red:new-red", "red:old-red"]),
+        ({"search": "red:new"}, ["red:new-red"]),
+        ({"search": "red", "labels": {"team": "a"}}, ["red:old-red"]),
         ({"type": "fake"}, [RUN]),
         ({"schedule": "night"}, [RUN]),
         ({"schedule": "nigh"}, []),
@@ -89,7 +91,7 @@ def test_a_uid_protects_a_newer_job_with_the_same_id(cluster: Cluster):
 
 def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
     shown = cluster.cli("job", "list", "--label", "team=a", "--sort", "id", "--reverse", "--limit", "1", "-q")
-    assert shown.stdout == "old-red\n"
+    assert shown.stdout == "red:old-red\n"
     row = cluster.cli("job", "list", "--search", "new-l", "--since", "1h", "--no-headers").stdout
     assert row.split()[:4] == ["new-label", "Created", "0%", "0/1"]
     assert row.endswith("  an executor\n")
@@ -162,11 +164,11 @@ def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Clust
 def test_the_project_of_the_context_limits_the_jobs(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
+    monkeypatch.setenv("TIFLOW_PROJECT", "red")
     client = cluster.client()
-    client.project = "red"
     monkeypatch.setattr("tiflow.cli.connection._new_client", lambda *_: nullcontext(client))
 
-    for projects, ids in ([], ["new-red"]), (["--project", "*"], ["new-label", "new-red"]):
+    for projects, ids in ([], ["new-red"]), (["--project", "*"], ["default:new-label", "new-red"]):
         for command in ["list"], ["cancel", "--all", "--dry-run"]:
             assert main(["job", *command, "--search", "new-", "-q", *projects]) == 0
             assert capsys.readouterr().out.split() == ids

@@ -15,11 +15,11 @@ from tests.system.dashboard.browser import DESKTOP, PHONE, Person, chromium
 
 BUSY = {
     "overview": "",
-    "job": "jobs/nightly-17",
-    **{tab: f"jobs/nightly-17?tab={tab}" for tab in ("tasks", "errors", "events", "spec")},
+    "job": "jobs/research:nightly-17",
+    **{tab: f"jobs/research:nightly-17?tab={tab}" for tab in ("tasks", "errors", "events", "spec")},
     **{tab: f"jobs/convert?tab={tab}" for tab in ("timeline", "logs")},
-    "running": "jobs/render",
-    "waiting": "jobs/train-9",
+    "running": "jobs/media:render",
+    "waiting": "jobs/research:train-9",
     "members": "jobs/replicate",
     "executor": "executors/e1",
     **{page: page for page in ("jobs", "executors", "masters", "schedules", "projects", "api")},

@@ -40,7 +40,7 @@ OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /logout"
 ALLOWED = {
     "viewer": r"POST /login|GET /(metrics.*|openapi.json|(?!.*/(checkpoints|log|backup|tokens|secrets|audit)$).*/.*)",
     "submitter": r"\w+ /api/v1/(jobs|schedules).*",
-    "operator": r"\w+ /api/v1/(projects/.*|executors/.*drain|leader/resign)",
+    "operator": r"PUT /api/v1/projects/.*|\w+ /api/v1/(executors/.*drain|leader/resign)",
     "admin": r"\w+ /(?!forgotten).*",
     "metrics": r"GET /(metrics.*|api/v1/whoami)",
     "join": r"GET /api/v1/whoami",
@@ -171,17 +171,17 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
     rows = sorted(web.matching(r"(?!PUT /api/v1/schedules)\w+ /api/v1/(jobs/{id}|schedules/{name}).*"))
     stale = [f"{row}?consistency=stale" for row in rows if row.startswith("GET")]
 
-    statuses = web.walk(blue, [*rows, *stale, *web.matching("GET /metrics.*")], "hidden")
+    statuses = web.walk(blue, [*rows, *stale, *web.matching("GET /metrics.*")], "red:hidden")
 
     assert len(rows) > 40
     assert {row: status for row, status in statuses.items() if status != 403} == {CLONE: 400, SIGNAL: 400}
-    assert web.send(blue, SIGNAL.format(id="hidden"), {"name": "go"})[0] == 403
-    assert web.send(blue, CLONE.format(id="hidden"), {"new_id": "copy"})[0] == 403
-    assert web.send(blue, "PUT /api/v1/schedules/hidden", schedule)[0] == 403
+    assert web.send(blue, SIGNAL.format(id="red:hidden"), {"name": "go"})[0] == 403
+    assert web.send(blue, CLONE.format(id="red:hidden"), {"new_id": "copy"})[0] == 403
+    assert web.send(blue, "PUT /api/v1/schedules/red:hidden", schedule)[0] == 403
     for query in ("", "?dry_run=true"):
         assert web.send(blue, f"POST /api/v1/jobs{query}", WAITS | {"project": "red"})[0] == 403
-    bulk = web.send(blue, "POST /api/v1/jobs/bulk", {"action": "cancel", "ids": ["hidden"]})[1]
-    assert json.loads(bulk)["errors"]["hidden"]["code"] == "PERMISSION_DENIED"
+    bulk = web.send(blue, "POST /api/v1/jobs/bulk", {"action": "cancel", "ids": ["red:hidden"]})[1]
+    assert json.loads(bulk)["errors"]["red:hidden"]["code"] == "PERMISSION_DENIED"
     lists = [("POST /api/v1/jobs/bulk?dry_run=true", {"action": "cancel", "filter": {"q": "hid"}})]
     for path in ("jobs?page_size=9", "schedules?", "overview?", "search?q=hid"):
         lists += [(f"GET /api/v1/{path}&consistency={one}", None) for one in ("strong", "stale")]
@@ -195,7 +195,7 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
 def test_a_stream_has_only_the_own_projects_and_ends_with_its_token(web: Web):
     settings = {"name": "reader", "role": "viewer", "projects": ["blue"]}
     created = json.loads(web.send(web.cluster.tls, "POST /api/v1/tokens", settings)[1])
-    token, topics = created["token"], "topic=jobs&topic=grid:theirs/main"
+    token, topics = created["token"], "topic=jobs&topic=grid:red:theirs/main"
     assert json.loads(web.send(token, "GET /api/v1/whoami")[1]).items() >= (settings | {"kind": "user"}).items()
     with web.open(token, f"GET /api/v1/events?{topics}") as events:
         for id, project in (("theirs", "red"), ("own", "blue")):

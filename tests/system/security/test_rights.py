@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,8 +40,8 @@ ALLOWED = {
     "|ReadMember|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
-    "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
-    "admin": "RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
+    "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
+    "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement",
@@ -176,9 +176,9 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
         api.RerunLost(own.id, job.uid, 0, 0),
         api.GetCheckpoint(api.CheckpointOwner(own.id, job.uid, "", 9), "key"),
         api.ContinueJob(replace(spec, id="new", project="blue"), job.id, "t", 1),
-        api.UpdateJob(replace(spec, project="blue")),
-        api.SubmitJob(replace(spec, id="theirs-20990101T000000Z", project="blue"), "t", 1),
-        schedule("theirs", "blue"),
+        api.CancelJob(own.id, uid=job.uid),
+        api.UpdateJob(replace(spec, project="default")),
+        schedule("red:theirs", "default"),
     )
     outsider = callers.token("operator", "blue")
 
@@ -267,27 +267,37 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
     assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "Finished"
 
 
-def test_a_job_cannot_inherit_the_checkpoints_of_the_last_owner_of_its_id(callers: Callers):
+def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Callers):
     admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
-    first = admin.run_job("fake", project="blue", selectors=["never"])
+    first = admin.run_job("fake", id="first", project="blue", selectors=["never"])
     admin.checkpoints(first.id, attempt=1).put("key", b"private")
     first.cancel()
-    spec, own = admin.spec(first.id), thief.run_command(["true"])
+    spec = replace(admin.spec(first.id), project="red")
 
-    def steal(id: str) -> None:
-        with suppress(tiflow.FailedPrecondition):  # the id is free, and `own` has no checkpoints
-            while True:
-                with suppress(tiflow.AlreadyExists):
-                    thief.submit(replace(spec, id=id, project="red"), from_job=own.id)
-                    return
+    with pytest.raises(tiflow.NotFound):
+        thief.submit(spec, from_job="first")
+    with pytest.raises(tiflow.PermissionDenied):
+        thief.submit(spec, from_job="blue:first")
+    assert admin.submit(replace(spec, id="second", project="blue"), from_job="first").id == "blue:second"
 
-    for id in ("second", "third", "fourth"):
-        theirs = admin.submit(replace(spec, id=id), from_job=first.id)
-        with ThreadPoolExecutor() as threads:
-            threads.map(steal, [id] * 6)
-            theirs.cancel()
-            admin.delete(id)
-        assert id not in [job.id for job in thief.list()]
+
+def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(callers: Callers):
+    admin, user = callers.admin, Principal("user", "leaver", "viewer", ("gone",))
+    admin.projects.set("gone")
+    certificate = callers.certificate(user)
+    proofs = certificate, callers.token("viewer", "gone"), callers.token("viewer", "gone", "red")
+    streams = [callers.client(proof)._masters.stream(api.WatchEvents, limit_s=None) for proof in proofs]
+    for stream in streams:
+        next(stream)
+
+    admin.projects.delete("gone")
+    admin.projects.set("gone")
+
+    for stream in streams:
+        with pytest.raises(tiflow.Unauthenticated, match="delet"):
+            list(stream)
+    assert is_refused(callers.client(certificate))
+    assert not is_refused(callers.client(callers.certificate(user)))
 
 
 def test_a_revocation_ends_open_streams(callers: Callers):
@@ -355,7 +365,7 @@ def schedule(name: str, project: str) -> api.CreateSchedule:
 
 def about(kind: Any, objects: dict[str, Any]) -> bytes:
     """Return a request for these objects; b"" if the method takes none of them."""
-    objects = objects | ({"name": "theirs"} if "Schedule" in kind.__name__ else {})
+    objects = objects | ({"name": "red:theirs"} if "Schedule" in kind.__name__ else {})
     own = {name: value for name, value in objects.items() if name in kind.__struct_fields__}
     if not own or re.search("Token|Secret", kind.__name__):
         return b""

@@ -121,20 +121,21 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
         cluster.client(token=admin.tokens.create(*who)) for who in (("ops", "submitter"), ("eve", "viewer"))
     )
     ops.run_command(["true"], id="audited", **ONCE).wait()
-    list(ops.results("audited"))
-    ops.delete("audited")
+    list(ops.results("payroll:audited"))
+    ops.delete("payroll:audited")
     for _ in range(50):
         with pytest.raises(tiflow.PermissionDenied):
-            viewer.cancel("audited")
+            viewer.cancel("payroll:audited")
 
     lines = [json.loads(line) for line in cluster.cli("audit", "--by=ops", "--json", check=True).stdout.splitlines()]
     assert list(dict.fromkeys(line["method"] for line in lines)) == ["SubmitJob", "WatchJob", "DeleteJob"]
-    assert {(line["object"], line["peer"], line["outcome"]) for line in lines} == {("audited", "127.0.0.1", "OK")}
+    calls = {(line["object"], line["peer"], line["outcome"]) for line in lines}
+    assert calls == {("payroll:audited", "127.0.0.1", "OK")}
     assert (lines[0]["project"], lines[0]["proof"]) == ("payroll", f"token {ops.whoami().proof_id}")
     refused = admin.audit.read(by="eve", refused=True)
     assert sum(line.count for line in refused) == 50
     assert len(refused) <= 6
-    assert ("e1", "payroll/db for audited") in [
+    assert ("e1", "payroll/db for payroll:audited") in [
         (one.principal, one.object) for one in admin.audit.read(project="payroll")
     ]
     assert "intact" in cluster.cli("audit", "verify", check=True).stdout

@@ -13,8 +13,18 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.plan.shares import fair_shares
-from tiflow.sched.state.commands import CancelJob, DeleteJob, DeleteProject, Place, PlaceTasks, SetProject, SubmitJob
-from tiflow.sched.state.model import Job, Placement
+from tiflow.sched.state.commands import (
+    AddToken,
+    CancelJob,
+    DeleteJob,
+    DeleteProject,
+    Place,
+    PlaceTasks,
+    PutSecret,
+    SetProject,
+    SubmitJob,
+)
+from tiflow.sched.state.model import AccessToken, Job, Placement, Secret
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 
@@ -331,3 +341,22 @@ def test_priority_takes_precedence_over_weights(cluster):
     cycle(cluster)
 
     assert (running(cluster, rich), running(cluster, urgent)) == (0, 20)
+
+
+def test_the_name_of_a_deleted_project_is_free_only_when_its_jobs_are_gone(cluster: Cluster):
+    cluster.apply(SetProject("p"))
+    submit(cluster, "p:ended", "p")
+    cluster.apply(CancelJob("p:ended"))
+    cluster.apply(DeleteProject("p"))
+    cluster.apply(DeleteProject("p", has_no_jobs=True))
+
+    with pytest.raises(FailedPrecondition, match="finish the deletion with `tiflow project delete p`"):
+        cluster.apply(SetProject("p"))
+    for late in (AddToken(AccessToken("id", b"", "ada", "viewer", ("p",))), PutSecret(Secret("p/db", "key", b""))):
+        with pytest.raises(NotFound, match="it was deleted"):
+            cluster.apply(late)
+    cluster.apply(DeleteJob("p:ended"))
+    cluster.apply(DeleteProject("p", has_no_jobs=True))
+    cluster.apply(SetProject("p"))
+    cluster.apply(DeleteProject("p", has_no_jobs=True))  # a late repeat
+    assert "p" in cluster.state.projects

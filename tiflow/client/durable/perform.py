@@ -9,6 +9,8 @@ from tiflow.client.durable import data
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.spec.failures import TryAgain, describe
 from tiflow.spec.keys import derive_key
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.names import key_of
 from tiflow.spec.python import calls, running
 from tiflow.spec.python.running import Attempt, run
 from tiflow.spec.steps import Outcome, Step
@@ -100,6 +102,8 @@ def value_of(step: Step, store: data.Store) -> Any:
     """Return the value of a call or a job that has ended, or raise its exception."""
     assert step.outcome is not None
     if not step.outcome.data:
-        job_id = step.child_id or os.environ.get("TIFLOW_JOB_ID", "")
+        # with its project, because the error may be read in another one
+        own_id = key_of(os.environ.get("TIFLOW_PROJECT", DEFAULT_PROJECT), os.environ.get("TIFLOW_JOB_ID", ""))
+        job_id = step.child_id or own_id
         raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
     return calls.value_of(store.read(step.outcome.data))

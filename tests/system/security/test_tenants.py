@@ -1,0 +1,200 @@
+"""Projects have their own job ids and schedule names, and a deleted project leaves nothing to its successor."""
+
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator
+from itertools import count
+
+import pytest
+
+import tiflow
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.rest import WAITS, Http
+from tiflow.rpc import api
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+LONG_S = 60 * SLOWDOWN
+SPEC = JobSpec("", (GroupSpec("main", Command(("true",))),))
+
+pytestmark = pytest.mark.tier(2)
+_numbers = count()
+
+Tenant = Callable[..., tiflow.Client]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """Ended jobs move to the archive at once."""
+    config = {"metadata": {"retention": "0s"}, "data": {"lease": "5s"}}
+    with Cluster(masters=1, executors=1, slots=2, master_config=config) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def admin(cluster: Cluster) -> tiflow.Client:
+    return cluster.client()
+
+
+@pytest.fixture
+def projects(admin: tiflow.Client) -> tuple[str, str]:
+    """Two new projects. The name of the first is a prefix of the name of the second."""
+    name = f"team{next(_numbers)}"
+    return admin.projects.set(name).name, admin.projects.set(f"{name}.b").name
+
+
+@pytest.fixture
+def tenant(cluster: Cluster, admin: tiflow.Client) -> Tenant:
+    return lambda *projects: cluster.client(token=admin.tokens.create("ada", "submitter", projects=projects))
+
+
+def archived(admin: tiflow.Client, *jobs: tiflow.JobHandle) -> None:
+    for job in jobs:
+        job.wait(timeout_s=LONG_S)
+    eventually(lambda: admin.cluster_status().archived == sum(job.ended for job in admin.list(limit=1_000)), 30)
+
+
+def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant):
+    script = "import os, tiflow; job = tiflow.Client().get(os.environ['TIFLOW_JOB_ID']); print(job.project, job.id)"
+    clients = {name: tenant(name) for name in projects}
+    jobs = [
+        one.run_command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()
+    ]
+    archived(admin, *jobs)
+
+    for name, client in clients.items():
+        assert [job.id for job in client.list()] == ["order-42"]
+        assert [result.value for result in client.results("order-42")] == [f"{name} order-42\n"]
+        assert admin.get(f"{name}:order-42").uid == client.get(f"{name}:order-42").uid
+        with pytest.raises(tiflow.AlreadyExists):
+            client.run_command(["true"], id="order-42")
+        assert admin.clone(f"{name}:order-42", new_id="copy").id == f"{name}:copy"
+    with pytest.raises(tiflow.NotFound):
+        admin.get("order-42")
+    with pytest.raises(tiflow.InvalidArgument, match="write PROJECT:order-42"):
+        tenant(*projects).get("order-42")
+    with pytest.raises(tiflow.InvalidArgument, match="names another project"):
+        admin.run_command(["true"], id=f"{projects[0]}:new", project=projects[1])
+    first, second = clients.values()
+    first.delete("order-42")
+    assert second.get("order-42").state == "Finished"
+
+
+def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tuple[str, str], tenant: Tenant):
+    spy, victim = map(tenant, projects)
+    own = spy.run_command(["true"], selectors=["never"])
+    victim.run_command(["true"], id="taken", selectors=["never"])
+    victim.schedules.create("taken", SPEC, "@yearly")
+    calls: list[Callable[[str], object]] = [
+        spy.get,
+        spy.delete,
+        spy.clone,
+        spy.start,
+        spy.schedules.trigger,
+        lambda id: spy.cancel(id, uid=own.uid),
+        lambda id: spy.signal(id, "go"),
+        lambda id: spy.submit(SPEC, from_job=id),
+    ]
+
+    def error(call: Callable[[str], object], id: str) -> str:
+        with pytest.raises(tiflow.TiflowError) as raised:
+            call(id)
+        return re.sub("taken|free", "ID", repr(raised.value))
+
+    for call in calls:
+        for prefix in ("", f"{projects[1]}:"):
+            assert error(call, f"{prefix}taken") == error(call, f"{prefix}free")
+    spy.run_command(["true"], id="taken-20990101T000000Z", selectors=["never"])
+
+
+def test_a_submission_token_of_one_project_does_not_affect_another(projects: tuple[str, str], tenant: Tenant):
+    runs = []
+    for client in map(tenant, projects):
+        client.schedules.create("nightly", SPEC, "@yearly")
+        runs.append(client._masters.call(api.TriggerSchedule("nightly", "guessed", client._clock.now_ms())))
+
+    assert tuple(run.project for run in runs) == projects
+
+
+def test_deployed_functions_with_their_children_and_follow_ups_stay_in_their_project(
+    admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant
+):
+    @tiflow.job
+    def child() -> str:
+        return os.environ["TIFLOW_PROJECT"]
+
+    @tiflow.job(on_success=["true"])
+    def nightly() -> str:
+        return child.options(id="child").submit().result()
+
+    clients = [tenant(name) for name in projects]
+    assert clients[0].deploy(nightly).name == "nightly"
+    assert admin.deploy(nightly, project=projects[1]).name == f"{projects[1]}:nightly"
+
+    for name, client in zip(projects, clients, strict=True):
+        job = client.start("nightly", id="run")
+        assert job.result(timeout_s=LONG_S) == name
+        assert (client.get("child").parent, job.steps().steps[0].child) == ("run", "child")
+        follow_up = eventually(lambda job=job: job.info().follow_up)
+        assert (follow_up.id.partition("-")[0], client.get(follow_up.id).project) == ("run.on", name)
+        assert [one.name for one in client.schedules.list()] == ["nightly"]
+    with pytest.raises(tiflow.NotFound):
+        admin.start("nightly")
+
+
+def test_rest_and_the_hints_of_commands_name_the_right_job(
+    cluster: Cluster, admin: tiflow.Client, projects: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+):
+    name, http = projects[0], Http.of(cluster)
+    own = Http(http.address, token=admin.tokens.create("ada", "submitter", projects=[name]))
+    assert http("POST", "jobs", WAITS | {"id": "same", "project": name})["id"] == f"{name}:same"
+    assert http("POST", "jobs", WAITS | {"id": "same"})["id"] == "same"
+    assert [own("GET", "jobs/same")["project"], http("GET", f"jobs/{name}:same")["project"]] == [name, name]
+    assert own("GET", "jobs?q=team")["jobs"] == [], "a search looks at the id, not at its project"
+
+    monkeypatch.setenv("TIFLOW_PROJECT", name)
+    client = cluster.client()
+    assert [job.id for job in client.list(search="same")] == ["default:same", "same"]
+    with pytest.raises(tiflow.FailedPrecondition, match="`tiflow job retry default:same`"):
+        client.restart("default:same")
+
+    (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nattempts = 1\n')
+    done = cluster.cli("job", "run", "fails.toml", "--id", "fails", "--project", name)
+    hint = re.search("`tiflow (job logs .*?)`", done.stdout + done.stderr)
+    assert hint
+    assert "mine" in cluster.cli(*hint[1].split(), check=True).stdout
+
+
+def test_a_new_project_inherits_nothing_from_a_deleted_one(
+    cluster: Cluster, admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant
+):
+    name, other = projects
+    old, both = tenant(name), tenant(name, other)
+    for project in projects:
+        admin.secrets.put(f"{project}/db", "hunter2")
+        admin.schedules.create("nightly", SPEC, "@yearly", project=project)
+        archived(admin, admin.run_command(["true"], id="archived", project=project))
+    value = old.put(os.urandom(200_000))
+    assert len(value.get()) == 200_000
+    waiting = old.run_command(["true"], id="waiting", selectors=["never"])
+    with pytest.raises(tiflow.FailedPrecondition, match="cancel them first"):
+        admin.projects.delete(name)
+    assert old.whoami().projects == (name,)
+    waiting.cancel()
+
+    admin.projects.delete(name)
+    admin.projects.set(name)
+
+    with pytest.raises(tiflow.Unauthenticated, match="project that has been deleted"):
+        old.whoami()
+    assert both.whoami().projects == (other,)
+    assert not [token for token in admin.tokens.list() if name in token.projects]
+    assert [secret.name for secret in admin.secrets.list()] == [f"{other}/db"]
+    new = tenant(name)
+    assert (list(new.list()), new.schedules.list()) == ([], ())
+    assert not [event for event in new.cluster_events(tail=10_000) if event.project]
+    for id in ("archived", "waiting"):
+        new.run_command(["true"], id=id, selectors=["never"])
+    assert [both.get("archived").state, both.schedules.get("nightly").project] == ["Finished", other]
+    blobs = api.FindBlobs(name, tuple(value._package.blobs()))
+    eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
