@@ -1,5 +1,6 @@
 """Operations on files that the standard library lacks. Standard library only: the guardian imports this."""
 
+import errno
 import os
 import sys
 from collections.abc import Iterator
@@ -16,6 +17,9 @@ def sync_directory(path: str | os.PathLike[str]) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some network file systems cannot sync directories, and need not
+            raise
     finally:
         os.close(fd)
 

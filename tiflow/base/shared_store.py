@@ -7,9 +7,10 @@ result cannot be stored is retried.
 import os
 import re
 from contextlib import suppress
+from pathlib import PurePath
 from typing import Any
 
-from tiflow.base.files import atomic_writer
+from tiflow.base.files import atomic_writer, sync_directory
 from tiflow.errors import InvalidArgument
 
 _NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
@@ -56,13 +57,18 @@ def result_url(base: str, directory: str, job_uid: int, group: str, index: int, 
 
 
 def put(url: str, data: bytes) -> None:
-    """Write an object atomically. Raises OSError."""
+    """Write the result at a `result_url` atomically and durably. Raises OSError."""
     files, path = _open(url)
     try:
         if "file" in files.protocol:
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            with atomic_writer(path, mode=0o666, durable=False) as file:
+            with atomic_writer(path, mode=0o666) as file:
                 file.write(data)
+            # The directories of the group, the job and the cluster may be new, or another process may have just
+            # created them. A sandbox may hide the topmost parent, which is then not a part of the store.
+            for parent in list(PurePath(path).parents)[1:4]:
+                with suppress(PermissionError):
+                    sync_directory(parent)
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # fsspec's backends raise errors of their own

@@ -145,7 +145,7 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for id, row in _rows(client, jobs):
         for one in decode_results(row.results) if row.executor in names and row.results else ():
-            if isinstance(one, KeptResult) and not one.url:
+            if isinstance(one, KeptResult) and not (one.url or one.is_blob):
                 counts[names[row.executor]][id] += 1
         if time.monotonic() > stop_s:
             is_complete = False

@@ -22,7 +22,7 @@ from tiflow.rpc import api
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.failures import executor_is_away, lost_for_good, with_rerun_remedy
+from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
 
@@ -34,6 +34,7 @@ else:  # most commands do not need it
 log = logging.getLogger(__name__)
 
 FETCH_S_MAX = 60.0  #: time limit for a result whose executor is alive but does not return it
+COPIES_S_MAX = 10.0  #: time for which the machines with the copies of a durable result may be restarting
 DAMAGED_MAX = 3  #: a result that arrives damaged this often is damaged on its executor, so it is lost
 #: time after which a waiting thread wakes up and waits again. Python handles Ctrl-C in the main thread, but does not
 #: always wake it up for that
@@ -53,6 +54,7 @@ class Kept:
     size_bytes: int
     sha256: str
     url: str = ""  #: chosen by the task, so it is only compared and never opened
+    is_blob: bool = False  #: whether other machines have copies
 
     @classmethod
     def of(cls, row: Ended, index: int, kept: KeptResult) -> Kept:
@@ -67,6 +69,7 @@ class Kept:
             size_bytes=kept.size_bytes,
             sha256=kept.sha256,
             url=kept.url,
+            is_blob=kept.is_blob,
         )
 
 
@@ -111,6 +114,8 @@ class Fetcher:
                 f"the result was not read: its URL {kept.url!r} does not match results.store = {self._store!r} of "
                 "the masters; if the executors use a shared store, set the same results.store on the masters"
             )
+        if kept.is_blob and not kept.url:
+            return self._fetch_durable(kept, stop)
         pause_s, give_up_s = 0.1, time.monotonic() + FETCH_S_MAX
         attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.url else self._from_executor
         address, damaged = kept.address, 0
@@ -143,6 +148,24 @@ class Fetcher:
             stop.wait(pause_s)
             pause_s = min(2.0, pause_s * 2)
         return None
+
+    def _fetch_durable(self, kept: Kept, stop: threading.Event) -> Fetched:
+        """Ask the executor that has run the task first, because the copies pass through the leader."""
+        with suppress(_Missing, DamagedResult):
+            found = self._from_executor(kept, kept.address)
+            if isinstance(found, bytes):
+                return found
+        data, give_up_s = bytearray(), time.monotonic() + COPIES_S_MAX
+        while len(data) < kept.size_bytes:
+            part = self._masters.call(api.ReadResult(self._job_id, self._uid, kept.row, len(data)))
+            data += part
+            if not part and time.monotonic() > give_up_s:
+                return self._rerun(kept, COPIES_ARE_AWAY, missing=True) if self._is_retry else COPIES_ARE_AWAY
+            if stop.wait(0 if part else WAIT_S_MAX):
+                return None
+        if hashlib.sha256(data).hexdigest() != kept.sha256:
+            raise Unavailable(f"the result of job {self._job_id} has arrived damaged; read it again")
+        return bytes(data)
 
     def _from_executor(self, kept: Kept, address: str) -> bytes | str:
         """Return the value, or why this attempt failed."""
@@ -216,13 +239,13 @@ class Fetcher:
 
     def _lost(self, kept: Kept) -> str | None:
         place = "the shared store" if kept.url else "its executor"
-        return self._rerun(kept, lost_for_good(place), missing=True, others_from=None)
+        return self._rerun(kept, lost_for_good(place), missing=True)
 
     def _away(self, kept: Kept, executor: ExecutorInfo | None, others_from: int | None) -> str | None:
         problem = executor_is_away(executor.name if executor else kept.executor)
         return self._rerun(kept, problem, missing=False, others_from=others_from)
 
-    def _rerun(self, kept: Kept, problem: str, *, missing: bool, others_from: int | None) -> str | None:
+    def _rerun(self, kept: Kept, problem: str, *, missing: bool, others_from: int | None = None) -> str | None:
         """Ask the masters to run the task again. Return None if it will, and otherwise the error for the reader."""
         if self.job_has_ended and not self._is_retry:
             return with_rerun_remedy(problem, self._job_id)

@@ -1,6 +1,7 @@
 """The methods of the client that read and manage existing jobs."""
 
 import random
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
@@ -16,7 +17,7 @@ from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.cluster import ClusterMethods
-from tiflow.client.fetch import Fetcher
+from tiflow.client.fetch import Fetcher, Kept
 from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
@@ -24,7 +25,7 @@ from tiflow.client.member_progress import follow_members
 from tiflow.client.options import check_type
 from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
@@ -598,7 +599,8 @@ class JobMethods(ClusterMethods):
     def _result(self, id: str, uid: int, timeout_s: float | None) -> Any:
         if timeout_s is not None:
             self.wait(id, timeout_s=timeout_s)
-        position, job, values = _Position(), JobInfo(), list[Any]()
+        position, job = _Position(), JobInfo()
+        last: Ended | None = None
         for update in self._watch(id, uid, lambda: position.row):
             job = update.job
             if job.type != "durable":
@@ -606,15 +608,27 @@ class JobMethods(ClusterMethods):
             for ended in update.rows:
                 position.row = ended.row + 1
                 if ended.group == MASTER_GROUP and ended.results:
-                    values = list(decode_results(ended.results))
-        if job.state == "Finished" and values and isinstance(values[0], bytes):
-            return calls.decode(values[0])
+                    last = ended
+        if job.state == "Finished" and last is not None:
+            return calls.decode(self._read_result(job, last))
         for step in self._masters.call(api.ListSteps(id, job.uid, only_end=True)).steps:
-            if step.outcome and (job.state == "Finished" or (job.state == "Failed" and step.outcome.error)):
+            if step.outcome and step.outcome.error and job.state == "Failed":
                 data: Any = step.outcome.data
                 data = data if isinstance(data, bytes) else self._blobs.read(job.project, data)
                 return calls.value_of(data)
         raise TaskFailed(job.error or "canceled", id, MASTER_GROUP, 0)
+
+    def _read_result(self, job: JobInfo, row: Ended) -> bytes:
+        """Return the encoded result of a row with one task. Raises Unavailable."""
+        (result,) = decode_results(row.results)
+        if isinstance(result, bytes):
+            return result
+        fetch = Fetcher(self._masters, self._executors, job.id, job.uid)
+        fetch.job_has_ended = True
+        fetched = fetch(Kept.of(row, row.start, result), threading.Event())
+        if not isinstance(fetched, bytes):
+            raise Unavailable(f"job {job.id}: {fetched}")
+        return fetched
 
     def _cursors(self, id: str, uid: int) -> dict[str, int]:
         """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""

@@ -38,7 +38,7 @@ from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.events import EventBatch
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
@@ -903,6 +903,26 @@ class KeepBlobs(Request[Kept], frozen=True):
     avoid: Annotated[tuple[Text, ...], Meta(max_length=100)] = ()  #: holders to which the client could not write
     result: ResultFile | None = None  #: has the content of the only blob
     only_lease: bool = False  #: whether the client no longer has the data
+
+
+class KeepResult(Request[Kept], frozen=True):
+    """Keep the durable result of a placed task as a blob, and bring it to two machines. Repeat it until the blob is
+    safe. Raises FailedPrecondition if the job no longer wants the result."""
+
+    right = Right(also=(EXECUTOR,), repeats=True)
+    placement: Count
+    blob: Blob
+
+
+class ReadResult(Request[bytes], frozen=True):
+    """Return the next PART_BYTES of a result that is a blob; b"" if no executor or master that runs has the blob."""
+
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count
+    row: Count
+    offset: Offset = 0
 
 
 class RenewLeases(Request[tuple[str, ...]], frozen=True):

@@ -49,6 +49,11 @@ def cut(text: str) -> str:
 
 # ---- why the result of a task that has succeeded cannot be read
 
+COPIES_ARE_AWAY = (
+    "the task succeeded, but both machines with a copy of its result are away; start one of them with its data "
+    "directory, or submit the job again if their disks are lost"
+)
+
 
 def executor_is_away(name: str) -> str:
     return (

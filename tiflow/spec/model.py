@@ -19,7 +19,8 @@ SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 600
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
-RESULT_INLINE_BYTES_MAX = 256  #: size of a result in the log; larger ones stay in the executor's store
+RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
+DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
@@ -357,6 +358,12 @@ class GroupSpec(Record, frozen=True):
         return any(one.role == "items" for one in self.attachments)
 
     @property
+    def has_durable_result(self) -> bool:
+        """Whether the result survives power cuts and the loss of a machine before the task counts as succeeded. That
+        holds for a group of one task. Other groups, and the calls of a pool, are batches."""
+        return self.count == 1 and not isinstance(self.work, Call)
+
+    @property
     def items_from(self) -> str:
         """The pattern or file from which the items have yet to be read; "" if there is none."""
         return self.items_glob or self.items_file
@@ -416,10 +423,16 @@ class KeptResult(Struct, frozen=True, gc=False, array_like=True):
     size_bytes: Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
     sha256: Annotated[str, Meta(max_length=64)]
     url: Annotated[str, Meta(max_length=URL_CHARS_MAX)] = ""  #: URL in a shared store; "" if it is on the executor
+    is_blob: bool = False  #: whether it is also a blob of the project, which is on two machines
+
+    @property
+    def blob(self) -> Blob:
+        return Blob(self.sha256, self.size_bytes)
 
 
 #: the value in msgpack, or its location
-Result: TypeAlias = Annotated[bytes, Meta(max_length=RESULT_INLINE_BYTES_MAX)] | KeptResult
+Result: TypeAlias = Annotated[bytes, Meta(max_length=DURABLE_INLINE_BYTES_MAX)] | KeptResult
+BatchResult: TypeAlias = Annotated[bytes, Meta(max_length=RESULT_INLINE_BYTES_MAX)] | KeptResult
 
 #: decoder for `TaskEvent.results` and `ResultRow.results`. Raises ValueError
 decode_results = msgpack.Decoder(tuple[Result, ...]).decode

@@ -14,11 +14,11 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.counting import has_more_values
-from tiflow.spec.failures import executor_is_away, lost_for_good, with_rerun_remedy
-from tiflow.spec.model import MASTER_GROUP, KeptResult, decode_results
+from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
+from tiflow.spec.model import MASTER_GROUP, KeptResult, Result, decode_results
 from tiflow.spec.python.encoding import Pickled
 from tiflow.spec.python.json_copy import with_named_floats
-from tiflow.spec.views import Ended, JobUpdate
+from tiflow.spec.views import Ended, JobInfo, JobUpdate
 from tiflow.web.downloads import read_executor
 from tiflow.web.route import Call, Parameters, Stream
 
@@ -82,14 +82,16 @@ async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
             if isinstance(value, bytes):
                 size, shown = len(value), as_json(value)
             else:
-                size, shown = value.size_bytes, await _kept(call, update.job.uid, row, index, value)
-            error = row.error or _why_unreadable(shown[0], row, update.job.id)
+                size, shown = value.size_bytes, await _kept(call, update.job, row, index, value)
+            error = row.error or _why_unreadable(shown[0], value, row, update.job.id)
             line = Line(row.row, row.group, index, row.attempt, row.outcome, error, size, *shown)
             part += json.encode(line) + b"\n"
     yield part
 
 
-def _why_unreadable(type: str, row: Ended, job_id: str) -> str:
+def _why_unreadable(type: str, result: Result, row: Ended, job_id: str) -> str:
+    if type == "away" and isinstance(result, KeptResult) and result.is_blob:
+        return COPIES_ARE_AWAY
     if type == "away":
         return with_rerun_remedy(executor_is_away(row.executor), job_id)
     if type == "lost":
@@ -112,13 +114,17 @@ def as_json(data: bytes) -> tuple[str, Raw]:
     return "invalid", _NULL
 
 
-async def _kept(call: Call, job_uid: int, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
+async def _kept(call: Call, job: JobInfo, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
     if kept.size_bytes > VALUE_BYTES_MAX:
         return "large", _NULL
-    task = pb.FetchRequest(job_uid=job_uid, group=row.group, index=index, attempt=row.attempt)
+    task = pb.FetchRequest(job_uid=job.uid, group=row.group, index=index, attempt=row.attempt)
     try:
         if kept.url:
             data = await _stored(call, row, task, kept)
+        elif kept.is_blob:
+            data = await _copy(call, job, row, kept)
+            if not data:
+                return "away", _NULL
         elif row.address:
             data = await _fetch(call, row.executor, "FetchResult", task, kept)
         else:
@@ -126,6 +132,17 @@ async def _kept(call: Call, job_uid: int, row: Ended, index: int, kept: KeptResu
     except NotFound:
         return "lost", _NULL
     return await call.master.compute(partial(as_json, data), call.by)
+
+
+async def _copy(call: Call, job: JobInfo, row: Ended, kept: KeptResult) -> bytes:
+    """Return a durable result; b"" if no machine that runs has it."""
+    data = b""
+    while len(data) < kept.size_bytes:
+        part = await call.ask(api.ReadResult(job.id, job.uid, row.row, len(data)))
+        if not part:
+            return b""
+        data += part
+    return data
 
 
 async def _stored(call: Call, row: Ended, task: pb.FetchRequest, kept: KeptResult) -> bytes:

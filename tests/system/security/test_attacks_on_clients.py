@@ -24,7 +24,7 @@ def fail(text):
 
 def point_to(location):
     from tiflow.exec.data.results import ResultWriter, KeptResult
-    ResultWriter.write = lambda *_: KeptResult(*location)
+    ResultWriter.write = lambda *_, **__: KeptResult(*location)
     return bytes(1_000)
 """
 

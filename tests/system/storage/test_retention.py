@@ -98,7 +98,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     client.checkpoints("bad", attempt=1).delete("deleted")
     cluster.kill("e1", SIGTERM)
     cluster.add_executor("e2")
-    assert [result.value for result in large.results(rerun_lost=True)] == [bytes(9_000)]
+    assert [result.value for result in large.results()] == [bytes(9_000)], "it has survived its executor"
     before = everything(cluster, client)
     archive(cluster, client, 2)
     assert everything(cluster, client) == before

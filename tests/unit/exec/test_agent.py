@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw, msgpack
 
-from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import Report
-from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, GroupSpec, Python
+from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, GroupSpec, KeptResult, Python
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
@@ -20,7 +20,7 @@ MEMBER = Framework("fake", "worker")
 
 
 def assignment(placement, stop, *, start=0, work=PYTHON, group="g", timeout_ms=0, grace_ms=0, **fields):
-    spec = GroupSpec(group, work, timeout_ms=timeout_ms, grace_ms=grace_ms)
+    spec = GroupSpec(group, work, stop, timeout_ms=timeout_ms, grace_ms=grace_ms)
     return Assignment(placement, "j", 1, spec, start, stop, 1, **fields)
 
 
@@ -35,6 +35,34 @@ def reports(agent):
     while agent.outbox.sendable:
         found += [(r.kind, r.placement, r.start, r.stop) for r in agent.outbox.take().reports]
     return found
+
+
+@pytest.mark.parametrize("work", [PYTHON, COMMAND])
+def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work):
+    agent, single = leased(), assignment(1, 1, work=work)
+    forged = KeptResult(9_999, "sha", is_blob=True)
+    (run,) = agent.assign([single], 0.0)
+    if work is COMMAND:
+        actions = agent.command_ended(run.slot, run.number, 0, "", False, 1, 0.0, result=forged)
+    else:
+        actions = agent.succeeded(run.slot, run.number, [forged], 1, 0.0) + agent.batch_ended(0, run.number, 0.0)
+
+    assert actions == [Replicate(single, forged)]
+    assert agent.assign([single], 0.0) + agent.drain(0.0) + agent.revoke([1], 0.0, "drained") == []
+    assert (reports(agent), agent.held(), agent.busy_slots) == ([], [1], 0)
+
+    agent.replicated(1, forged)
+
+    assert (reports(agent), agent.has(1)) == ([("succeeded", 1, 0, 1)], False)
+
+
+@pytest.mark.parametrize(("tasks", "work", "url"), [(2, PYTHON, ""), (1, Call((b"f",)), ""), (1, PYTHON, "s3://a")])
+def test_results_of_batches_and_in_a_shared_store_are_reported_at_once(tasks, work, url):
+    agent = leased()
+    (run,) = agent.assign([assignment(1, tasks, work=work)], 0.0)
+
+    assert agent.succeeded(run.slot, run.number, [KeptResult(9_999, "sha", url)], 1, 0.0) == []
+    assert reports(agent) == [("succeeded", 1, 0, 1)]
 
 
 def test_starts_nothing_without_a_lease():

@@ -27,7 +27,7 @@ from tiflow.spec.model import GroupSpec, Python
 
 LARGE = bytes(100_000)
 #: tasks 3 and 4 of job 7, in placement 5
-RUN = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b"), outputs=("*",)), 3, 5, 1), 3, 5, ())
+RUN = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b"), 5, outputs=("*",)), 3, 5, 1), 3, 5, ())
 FIRST = persist.task_of(RUN, 3)
 
 
@@ -77,6 +77,16 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, me
     assert [(one.placement, one.start, one.kind) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
     assert is_kept(tmp_path, 3)
     assert is_kept(tmp_path, 4)
+
+
+@pytest.mark.parametrize(("size", "kinds"), [(4_096, ["succeeded"]), (4_097, [])])
+def test_salvage_reports_a_single_task_only_if_its_result_is_durable(box: str, memory: int, size: int, kinds: list):
+    run = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b")), 0, 1, 1), 0, 1, ())
+    Path(layout.batch_path(box)).write_bytes(salvage.record(run))
+    result = ResultWriter(box, 1 << 20).write(7, "g", 0, 1, bytes(size), is_durable=True)
+    write(memory, [main.End(result, 1)], {main.PLACEMENT: 5, main.START: 0})
+
+    assert [report.kind for report in salvage.reports(memory, box)] == kinds
 
 
 @pytest.mark.parametrize(("placement", "start", "count"), [(6, 3, 1), (5, 0, 1), (5, 3, 3)])

@@ -44,6 +44,7 @@ WRITES = {
     "DrainExecutor",
     "WriteValue",
     "KeepBlobs",
+    "KeepResult",
     "WriteBlobs",
     "ExpectBlobs",
     "CopyBlobs",

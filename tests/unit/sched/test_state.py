@@ -25,7 +25,7 @@ from tiflow.sched.state.model import (
     JobState,
     TaskState,
 )
-from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.model import Command, GroupSpec, JobSpec, KeptResult, RetryPolicy
 
 
 @pytest.fixture
@@ -143,6 +143,20 @@ def test_lost_results_of_a_canceled_job_are_not_computed_again(cluster):
 
     assert cluster.task(job, 0)[0] is TaskState.SUCCEEDED
     assert cluster.status(job) is JobState.CANCELED
+
+
+@pytest.mark.parametrize("fields", [{}, {"missing": True}])
+def test_a_durable_result_is_not_computed_again_while_its_job_runs(cluster, fields):
+    job, executor = cluster.submit(count=3), cluster.register()
+    durable = msgpack.encode([KeptResult(9_999, "0" * 64, is_blob=True)])
+    cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=durable)
+    cluster.event(cluster.place(job, executor, 1, 2), "succeeded", results=KEPT)
+    cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
+
+    cluster.apply(RerunLost(job.uid, 0, 0, **fields))
+    cluster.apply(RerunLost(job.uid, 1, 1, others_from=0))
+
+    assert [cluster.task(job, index)[0] for index in (0, 1)] == [TaskState.SUCCEEDED, TaskState.WAITING]
 
 
 def test_a_rerun_of_an_unknown_result_is_rejected(cluster):

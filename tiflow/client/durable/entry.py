@@ -54,7 +54,7 @@ def _run_job(
             replay.finish_calls()
             replay.record_end(lambda: store.outcome(encoded))
             raise _failed(encoded) from None
-        if item.is_child or len(result) > RESULT_INLINE_BYTES_MAX:  # which would be on this executor only
+        if item.is_child:  # its parent takes the outcome from this step
             replay.record_end(lambda: store.outcome(calls.success(value)))
         return result
     finally:

@@ -1,12 +1,12 @@
 """The agent's input (assignments) and output (actions)."""
 
 from collections.abc import Callable, Iterable
-from typing import TypeAlias
+from typing import TypeAlias, TypeGuard
 
 from msgspec import Raw, Struct
 
 from tiflow.exec.agent.mask import Mask
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import GroupSpec, KeptResult, Result
 from tiflow.spec.packs import Pack
 
 
@@ -99,6 +99,18 @@ class KillAll(Struct, frozen=True):
     """Kill the processes in all slots, then call `Agent.all_killed`."""
 
 
-Action: TypeAlias = Run | Skip | Terminate | Kill | KillAll
+class Replicate(Struct, frozen=True):
+    """Bring the result of the only task of a placement to two machines, then call `Agent.replicated`."""
+
+    assignment: Assignment
+    result: KeptResult
+
+
+def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
+    """Whether the result of a task that has just ended is neither in its report nor in a shared store."""
+    return isinstance(result, KeptResult) and not result.url
+
+
+Action: TypeAlias = Run | Skip | Terminate | Kill | KillAll | Replicate
 #: Performs actions in order: `Runner.perform`. Code that gives events to the agent passes it the agent's answer.
 Perform: TypeAlias = Callable[[Iterable[Action]], None]

@@ -8,6 +8,8 @@ the leader can start them on other executors shortly afterwards.
        │                  └──skipped, worker died──▶ waiting again (not started)
        └──revoked──▶ canceled        └──drained──▶ released
 
+A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
+
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
 task is blocked, waiting for other jobs; each task of a placement is reported as ended once.
 
@@ -23,11 +25,22 @@ from typing import Unpack
 
 from msgspec import Struct
 
-from tiflow.exec.agent.actions import Action, Assignment, EndedAttempt, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.agent.actions import (
+    Action,
+    Assignment,
+    EndedAttempt,
+    Kill,
+    KillAll,
+    Replicate,
+    Run,
+    Skip,
+    Terminate,
+    is_only_here,
+)
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.spec.failures import cut
-from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, Result
+from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, KeptResult, Result
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: A backlog should last 0.1 s. If it has more than LARGE_BACKLOG tasks per slot after STALE_S, they are released.
@@ -44,6 +57,7 @@ class _Placement(Struct):
     ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
     stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
     revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
+    unreported: tuple[int, Used] | None = None  #: run time and usage of a task whose result is being replicated
 
 
 class _Batch(Struct):
@@ -238,8 +252,7 @@ class Agent:
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None and results:
-            if batch.placement.ending != "forgotten":
-                self.outbox.succeeded(batch.placement.assignment.placement, batch.next, results, run_us, **used)
+            actions += self._report_success(batch, results, run_us, used)
             self._record(batch, len(results), "succeeded", run_us, used)
             self._advance(batch, len(results), run_us, now)
         return actions
@@ -330,7 +343,7 @@ class Agent:
             has_code = exit_code != NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
             self._record(batch, 1, kind, run_us, used, text, exit_code if has_code else None)
             if kind == "succeeded" and result is not None:
-                self.outbox.succeeded(batch.placement.assignment.placement, batch.next, [result], run_us, **used)
+                actions += self._report_success(batch, [result], run_us, used)
             else:
                 self._report(
                     batch,
@@ -346,6 +359,20 @@ class Agent:
             batch.next += 1
             self._free_slot(slot, batch)
         return actions + self._fill(now)
+
+    def replicated(self, placement_id: int, result: KeptResult | None, error: str = "") -> None:
+        """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""
+        placement = self._placements.get(placement_id)
+        if placement is None or placement.unreported is None:
+            return
+        (run_us, used), placement.unreported = placement.unreported, None
+        index = placement.assignment.start
+        if result is not None:
+            self.outbox.succeeded(placement_id, index, [result], run_us, **used)
+        else:
+            kind = "failed" if error else "released"
+            self.outbox.ended(placement_id, index, index + 1, kind, error=error, run_us=run_us, **used)
+        self._drop_if_done(placement_id)
 
     def all_killed(self, now: float) -> list[Action]:
         """Note that a KillAll is complete."""
@@ -426,6 +453,11 @@ class Agent:
     @property
     def killing(self) -> bool:
         return self._killing
+
+    def goes_on(self, slot: int, number: int) -> bool:
+        """Whether a batch is still in its slot, and is not being stopped."""
+        batch = self._batch_in(slot, number)
+        return batch is not None and not batch.reason
 
     def held(self) -> list[int]:
         """Return the placements that have unfinished tasks or reports that are not committed yet."""
@@ -552,7 +584,7 @@ class Agent:
 
     def _drop_if_done(self, placement_id: int) -> None:
         placement = self._placements.get(placement_id)
-        if placement is None or placement.waiting:
+        if placement is None or placement.waiting or placement.unreported:
             return
         if not any(batch is not None and batch.placement is placement for batch in self._batches):
             del self._placements[placement_id]
@@ -626,6 +658,16 @@ class Agent:
         if (placement := batch.placement).ending != "forgotten":
             assigned = placement.assignment, placement.assigned_at
             self.ended.append(EndedAttempt(*assigned, batch.next, tasks, kind, run_us, error, code, **used))
+
+    def _report_success(self, batch: _Batch, results: Sequence[Result], run_us: int, used: Used) -> list[Action]:
+        placement = batch.placement
+        if placement.ending == "forgotten":
+            return []
+        if is_only_here(results[0]) and placement.assignment.spec.has_durable_result:
+            placement.unreported = run_us, used
+            return [Replicate(placement.assignment, results[0])]
+        self.outbox.succeeded(placement.assignment.placement, batch.next, results, run_us, **used)
+        return []
 
     def _report(
         self,

@@ -3,6 +3,7 @@
 Worker processes and members import this.
 """
 
+import errno
 import hashlib
 from typing import Annotated, TypeAlias
 
@@ -11,15 +12,24 @@ from msgspec import Meta, Struct
 from tiflow.base import shared_store
 from tiflow.exec.data import layout
 from tiflow.exec.linux.trees import create_file
-from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, ErrorText, KeptResult, Result
+from tiflow.spec.model import (
+    DURABLE_INLINE_BYTES_MAX,
+    RESULT_INLINE_BYTES_MAX,
+    BatchResult,
+    ErrorText,
+    KeptResult,
+    Result,
+)
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
+
+NO_ROOM_PAUSE_S = 1.0  #: between two tries to write a durable result to a full disk
 
 
 class End(Struct, array_like=True, frozen=True):
     """The outcome of one task. The Ends of a batch are in the order of its tasks."""
 
-    result: Result | None  #: None: the task failed or was stopped
+    result: BatchResult | None  #: None: the task failed or was stopped
     run_us: Count
     error: ErrorText = ""
     final: bool = False
@@ -27,6 +37,17 @@ class End(Struct, array_like=True, frozen=True):
     cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
     memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
     leaves: bool = False  #: whether a durable job has stopped itself, see `Worker.leave`
+
+
+class DurableEnd(End, frozen=True):
+    """The End of a task with a durable result, which may be larger."""
+
+    result: Result | None
+
+
+def is_out_of_room(error: OSError) -> bool:
+    """Whether `ResultWriter.write` has failed because a disk is full."""
+    return getattr(error.__cause__, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
 
 
 class ResultTooLarge(Exception):
@@ -39,19 +60,22 @@ class ResultWriter(Struct, frozen=True):
     #: The URL of the shared store. Without it, large results are written to the box, from which the agent moves them.
     results_url: str = ""
 
-    def write(self, job_uid: int, group: str, index: int, attempt: int, data: bytes) -> Result:
-        """Store an encoded result, if it is large. Return the result itself, or a reference to it.
+    def write(
+        self, job_uid: int, group: str, index: int, attempt: int, data: bytes, *, is_durable: bool = False
+    ) -> Result:
+        """Store an encoded result, if it is large. Return the result itself, or a reference to it. See
+        `GroupSpec.has_durable_result` for `is_durable`.
 
         Raises:
             ResultTooLarge: The result is too large.
             OSError: The disk is full; the task may succeed on another executor.
         """
-        if len(data) <= RESULT_INLINE_BYTES_MAX:
-            return data
         if len(data) > self.result_bytes_max:
             raise ResultTooLarge(
                 f"the result must have at most {self.result_bytes_max} bytes (result-bytes-max), got {len(data)}"
             )
+        if len(data) <= (DURABLE_INLINE_BYTES_MAX if is_durable else RESULT_INLINE_BYTES_MAX):
+            return data
         digest = hashlib.sha256(data).hexdigest()
         path = layout.new_result(self.box, index, attempt)
         if self.results_url:

@@ -9,7 +9,7 @@ import os
 import msgspec
 from msgspec import Struct
 
-from tiflow.exec.agent.actions import Run
+from tiflow.exec.agent.actions import Run, is_only_here
 from tiflow.exec.agent.outbox import Report
 from tiflow.exec.data import layout, persist
 from tiflow.exec.guardian.protocol import EndedCommand
@@ -41,14 +41,14 @@ class _Batch(Struct, array_like=True):
     group: str
     attempt: int
     has_outputs: bool
+    has_durable_result: bool
 
 
 def record(run: Run) -> bytes:
     """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
     task = run.assignment
-    batch = _Batch(
-        task.placement, run.start, run.stop, task.job_uid, task.group, task.attempt, bool(task.spec.outputs)
-    )
+    flags = bool(task.spec.outputs), task.spec.has_durable_result
+    batch = _Batch(task.placement, run.start, run.stop, task.job_uid, task.group, task.attempt, *flags)
     return msgspec.json.encode(batch) + b"\n"
 
 
@@ -61,7 +61,7 @@ def reports(memory_fd: int, box: str) -> list[Report]:
         try:
             with open(layout.batch_path(box), "rb") as file:
                 batch = msgspec.json.decode(file.readline(), type=_Batch)
-            ends = main.ends(memory, 0, filled, most=batch.stop - batch.start)
+            ends = main.ends(memory, 0, filled, batch.stop - batch.start, is_durable=batch.has_durable_result)
         except (OSError, ValueError, main.Damaged):
             return []
     if (placement, start) != (batch.placement, batch.start):  # or the copy could not be written
@@ -69,6 +69,8 @@ def reports(memory_fd: int, box: str) -> list[Report]:
     first = persist.Task(batch.job_uid, batch.group, start, batch.attempt)
     found = []
     for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
+        if batch.has_durable_result and is_only_here(end.result):
+            continue  # the task has not succeeded before its result is on two machines
         if end.result is not None:
             report = Report(placement, at, at + 1, "succeeded", [end.result])
         elif end.stopped:

@@ -13,7 +13,7 @@ from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
-from tiflow.exec.data.results import ResultTooLarge, ResultWriter
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
@@ -65,7 +65,7 @@ class StdoutResult:
         except UnicodeDecodeError:
             self._decoder = None
 
-    def store(self, result_writer: ResultWriter, task: persist.Task) -> Result:
+    def store(self, result_writer: ResultWriter, task: persist.Task, *, is_durable: bool) -> Result:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
@@ -78,7 +78,7 @@ class StdoutResult:
         self._file.write(_HEADER.pack(_BYTES if self._decoder is None else _TEXT, self._size))
         self._file.seek(0)
         with task_user.file_access() if result_writer.results_url else contextlib.nullcontext():
-            result = result_writer.write(*task, self._file.read())
+            result = result_writer.write(*task, self._file.read(), is_durable=is_durable)
         persist.store_result(result_writer.box, task, result)
         return result
 
@@ -100,7 +100,8 @@ class CommandProcess(ProgramProcess):
         OSError."""
         run = self.run
         if self._stdout_result is not None:
-            return await asyncio.to_thread(self._stdout_result.store, result_writer, persist.task_of(run, run.start))
+            task, is_durable = persist.task_of(run, run.start), run.assignment.spec.has_durable_result
+            return await asyncio.to_thread(self._stdout_result.store, result_writer, task, is_durable=is_durable)
         return NOTHING if run.assignment.spec.outputs else None
 
     def close(self, *, may_run: bool = False) -> None:
@@ -166,12 +167,27 @@ class CommandDriver(ProgramDriver[CommandProcess]):
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
-                outcome.result = await command.store(self._context.settings.result_writer(command.box.path))
+                outcome.result = await self._store_result(command)
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
             command.note(f"tiflow: {error}")
             outcome.error = outcome.error or error
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
+
+    async def _store_result(self, command: CommandProcess) -> Result | None:
+        """A durable result waits for room until the task is stopped, because the command must not run again."""
+        run, has_waited = command.run, False
+        while True:
+            try:
+                return await command.store(self._context.settings.result_writer(command.box.path))
+            except OSError as error:
+                may_wait = run.assignment.spec.has_durable_result and self._agent.goes_on(run.slot, run.number)
+                if not (may_wait and is_out_of_room(error)):
+                    raise
+                if not has_waited:
+                    command.note(f"tiflow: waiting for room: {error}")
+                has_waited = True
+            await asyncio.sleep(NO_ROOM_PAUSE_S)
 
 
 def _explain(command: CommandProcess, outcome: Outcome) -> None:

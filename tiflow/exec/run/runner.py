@@ -8,7 +8,7 @@ from typing import Any
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Assignment, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.agent.actions import Action, Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
@@ -24,6 +24,7 @@ from tiflow.exec.run.commands import CommandDriver
 from tiflow.exec.run.driver import Driver, Position, Process
 from tiflow.exec.run.member_driver import MemberDriver
 from tiflow.exec.run.python import PythonDriver
+from tiflow.exec.run.result_copies import ResultCopies
 from tiflow.spec.model import Command, Framework
 
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
@@ -48,6 +49,7 @@ class Runner:
         self.members = self._member_driver.members
         self.workers = self._python_driver.workers
         self.preparer = Preparer(context, self.perform, self._assignments_in_use)
+        self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._is_warm = False  #: whether the drivers have warmed up since the start, or since all were killed
         self._kill_reasons: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit
@@ -90,7 +92,10 @@ class Runner:
                 case KillAll():
                     self._killed.clear()
                     context.tasks.spawn(self._kill_all())
+                case Replicate(assignment, result):
+                    self._result_copies.begin(assignment, result)
         self.preparer.cancel_unless(agent.has)
+        self._result_copies.cancel_unless(agent.has)
         context.journal.keep(agent.outbox)  # before the reports are sent, and with one write for all actions
         if agent.ended:
             context.ended_attempts.add(context.cluster.id, agent.ended, now())
@@ -128,6 +133,7 @@ class Runner:
         if self._timer is not None:
             self._timer.cancel()
         self.preparer.cancel_unless(lambda _: False)
+        self._result_copies.cancel_unless(lambda _: False)
         await self._kill_children()
 
     async def _kill_all(self) -> None:
@@ -219,7 +225,9 @@ class Runner:
 
     @property
     def busy(self) -> bool:
-        """Whether any slot is busy, except with processes that hang in the kernel."""
+        """Whether a result is being replicated or a slot is busy, except with processes that hang in the kernel."""
+        if self._result_copies.are_pending:
+            return True
         return self._agent.busy_slots > sum(process.token in self._stuck for process in self.processes())
 
     def _assignments_in_use(self) -> list[Assignment]:

@@ -226,8 +226,9 @@ class WorkerProcess:
             return []
         filled = self._words[worker.FILLED]
         self._read_pipes()  # the logs must be complete before the end of a task is reported
+        most, is_durable = self.run.stop - self.run.start - self._ends, self.run.assignment.spec.has_durable_result
         try:
-            ends = worker.ends(self._memory, self._read, filled, self.run.stop - self.run.start - self._ends)
+            ends = worker.ends(self._memory, self._read, filled, most, is_durable=is_durable)
         except worker.Damaged:
             self._damaged = True
             raise

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
 from tiflow.exec.data import layout, outputs
-from tiflow.exec.data.results import End, ResultTooLarge, ResultWriter
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, DurableEnd, End, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
@@ -95,6 +95,7 @@ class Settings(Struct, frozen=True):
 
 _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
 _decode_ends = msgpack.Decoder(list[End]).decode
+_decode_durable_ends = msgpack.Decoder(list[DurableEnd]).decode
 _encode = msgpack.Encoder().encode
 _decode_batch = msgpack.Decoder(Batch).decode  # slow to create, so not in each worker process
 
@@ -114,13 +115,14 @@ class Damaged(Exception):
     """The shared memory has invalid data: a task has overwritten it."""
 
 
-def ends(memory: mmap.mmap, before: int, filled: int, most: int) -> list[End]:
+def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: bool) -> list[End]:
     """Decode the Ends between two values of FILLED, at most `most`. Raises Damaged."""
     (first, start), (count, stop) = divmod(before, 1 << 32), divmod(filled, 1 << 32)
     if not (0 <= count - first <= most and start <= stop <= SHARED_BYTES - ENDS_AT):
         raise Damaged(f"it has {count} outcomes in {stop} bytes, after {first} in {start}")
+    data = _ARRAY.pack(0xDD, count - first) + memory[ENDS_AT + start : ENDS_AT + stop]
     try:
-        return _decode_ends(_ARRAY.pack(0xDD, count - first) + memory[ENDS_AT + start : ENDS_AT + stop])
+        return list(_decode_durable_ends(data)) if is_durable else _decode_ends(data)
     except (ValueError, RecursionError) as error:
         raise Damaged(str(error)) from None
 
@@ -410,7 +412,7 @@ class Worker:
                 self._join_threads(batch, older.values())
             result: Result = value
             if len(value) > RESULT_INLINE_BYTES_MAX:
-                result = self._result_writer.write(batch.job_uid, batch.spec.name, index, batch.attempt, value)
+                result = self._write_result(batch, index, value)
             return End(result, (time.monotonic_ns() - started_ns) // 1_000)
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self._fd < 0:
@@ -424,6 +426,21 @@ class Worker:
                 self._streams.write_error(traceback_of(error))
             run_us = (time.monotonic_ns() - started_ns) // 1_000
             return End(None, run_us, cut(batch.mask(describe_with(error, remedy))))
+
+    def _write_result(self, batch: Batch, index: int, value: bytes) -> Result:
+        """A durable result waits for room, because its task must not run again. A stop of the task ends the wait."""
+        task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
+        has_waited = False
+        while True:
+            try:
+                return self._result_writer.write(*task, value, is_durable=is_durable)
+            except OSError as error:
+                if not (is_durable and is_out_of_room(error)):
+                    raise
+                if not has_waited:
+                    self._streams.write_error(f"tiflow: waiting for room: {error}\n")
+                has_waited = True
+            time.sleep(NO_ROOM_PAUSE_S)
 
     def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:
         wait_s = batch.spec.grace_ms / 1e3

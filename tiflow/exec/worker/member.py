@@ -19,7 +19,7 @@ from tiflow.exec.worker.member_protocol import Link
 from tiflow.framework.port import Envelope, Handler, Report, Request, Response
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.types import find_member
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import MASTER_GROUP, GroupSpec
 
 
 class _AgentPort:
@@ -139,8 +139,9 @@ def _end_message(begin: member_protocol.Begin, outcome: Outcome) -> member_proto
     about = begin.about
     if outcome.result is None:
         return member_protocol.End(error=outcome.error, final=outcome.final, stopped=outcome.stopped)
+    task = about.job_uid, begin.group, begin.index, about.attempt
     try:
-        result = begin.result_writer.write(about.job_uid, begin.group, begin.index, about.attempt, outcome.result)
+        result = begin.result_writer.write(*task, outcome.result, is_durable=begin.group == MASTER_GROUP)
     except ResultTooLarge as error:
         return member_protocol.End(error=str(error), final=True)
     except OSError as error:

@@ -2,9 +2,12 @@
 
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from tiflow.errors import (
     FailedPrecondition,
@@ -19,6 +22,8 @@ from tiflow.master.api.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.rpc import api
+from tiflow.sched.query.blobs import result_blobs
+from tiflow.sched.state.model import Placement
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -122,6 +127,49 @@ class BlobService:
             return ""
         return holder
 
+    async def keep_result(self, request: api.KeepResult, caller: Caller) -> Kept:
+        replicator, row = self._replicator, self._own_placement(request.placement, caller)
+        job = self._context.state.job_of(row.uid) if row else None
+        if row is None or job is None or job.closed:
+            raise FailedPrecondition(f"placement {request.placement} has ended, or its job is being stopped")
+        key = Key(job.spec.project, request.blob)
+        lease = f"placement {row.id}"  # with a space, so that no client can name it
+        await self._lease(replicator, api.KeepBlobs(lease, key.project, (key.blob,)), [key])
+        replicator.catalog.leases[lease].placement = row.id
+        kept, until_s = Kept(key.project, 0), monotonic() + WAIT_S_MAX
+        while lease in replicator.catalog.leases and monotonic() < until_s:
+            places, entry = replicator.places(), replicator.catalog.entries[key]
+            if places.is_safe(entry):
+                return replace(kept, is_safe=True)
+            if entry.holders.isdisjoint(places.live):
+                return replace(kept, missing=(0,))
+            try:
+                if not replicator.awaits_executors:
+                    replicator.replicate(places, [key])
+            except (NoSpace, NotFound) as error:
+                return replace(kept, problem=f"no second machine takes a copy: {error}")
+            await replicator.wait(until_s - monotonic())
+        return kept
+
+    def _own_placement(self, id: int, caller: Caller) -> Placement | None:
+        """Raise PermissionDenied if an executor names the placement of another executor."""
+        state, principal = self._context.state, caller.principal
+        row = state.placements.get(id)
+        if row is not None and principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
+            raise PermissionDenied(f"placement {row.id} is not on {principal}")
+        return row
+
+    async def read_result(self, request: api.ReadResult, caller: Caller) -> bytes:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        blob = result_blobs(state, job).get(request.row)
+        if blob is None:
+            raise NotFound(f"result row {request.row} of job {job.id} has no durable result")
+        with suppress(NotFound):
+            return await self.read_part(Key(job.spec.project, blob), request.offset)
+        if not self._replicator.knows_holders:
+            raise Unavailable("the new leader does not know yet where the result is")
+        return b""
+
     async def renew_leases(self, request: api.RenewLeases, caller: Caller) -> Sequence[str]:
         catalog, now_s = self._replicator.catalog, monotonic()
         for id in request.end:
@@ -163,11 +211,9 @@ class BlobService:
         return is_admitted
 
     async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
-        state, placer, principal = self._context.state, self._context.leader.placer, caller.principal
-        if (row := state.placements.get(request.placement)) is None:
+        state, placer = self._context.state, self._context.leader.placer
+        if (row := self._own_placement(request.placement, caller)) is None:
             return False
-        if principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
-            raise PermissionDenied(f"placement {row.id} is not on {principal}")
         return placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic())
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
@@ -184,13 +230,17 @@ class BlobService:
             await self._context.read()  # a newer leader may need them
         return orders
 
-    async def read_first(self, key: Key) -> bytes:
-        """Return the first part of a blob. Raises TiflowError."""
+    async def read_part(self, key: Key, offset: int = 0) -> bytes:
+        """Return a part of a blob from any holder. Raises NotFound if no holder that runs has it, and Unavailable."""
         entry, live = self._replicator.catalog.entries.get(key), self._replicator.places().live
+        failure: TiflowError = NotFound("no holder has the blob")
         for holder in filter(live.__contains__, list(entry.holders) if entry else ()):
-            for part in await self._relay(api.ReadBlobs(holder, key.project, (key.blob,))):
-                return part.data
-        raise NotFound("no holder has the blob")
+            try:
+                for part in await self._relay(api.ReadBlobs(holder, key.project, (key.blob,), offset)):
+                    return part.data
+            except (NotFound, Unavailable) as error:
+                failure = error
+        raise failure
 
     # ---- on any master
 

@@ -63,7 +63,7 @@ class Services:
         self.events = EventLog(context.machine, context.raft)
         self.tickets = TicketService(context)
         self.blobs = BlobService(context, holder, self.tickets)
-        self.attempts = AttemptService(context, Pages(self.blobs.read_first))
+        self.attempts = AttemptService(context, Pages(self.blobs.read_part))
         self.read_relay = ReadRelay(context)
         self.tokens = TokenService(context, self.masters)
         self.secrets = SecretService(context)
@@ -146,6 +146,8 @@ class Services:
             api.WriteValue: self.storage.write_value,
             api.ReadValue: self.storage.read_value,
             api.KeepBlobs: self.blobs.keep_blobs,
+            api.KeepResult: self.blobs.keep_result,
+            api.ReadResult: self.blobs.read_result,
             api.RenewLeases: self.blobs.renew_leases,
             api.FindBlobs: self.blobs.find_blobs,
             api.RefusePlacement: self.blobs.refuse_placement,

@@ -48,6 +48,10 @@ class Lease(Struct):
     project: str
     keys: Sequence[Key]
     until_s: float
+    placement: int = 0  #: if not 0, the lease keeps the result of this placement, and ends with it instead
+
+    def has_ended(self, now_s: float, placements: Collection[int]) -> bool:
+        return self.placement not in placements if self.placement else self.until_s < now_s
 
 
 class Catalog:

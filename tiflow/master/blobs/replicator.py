@@ -256,7 +256,8 @@ class BlobReplicator:
         """Find out which blobs are needed, begin to copy those that are not safe, and discard garbage."""
         async with self._sweeping:
             catalog, began_s = self.catalog, monotonic()
-            for id in [id for id, lease in catalog.leases.items() if lease.until_s < began_s]:
+            placements = self._replica.state.placements
+            for id in [id for id, lease in catalog.leases.items() if lease.has_ended(began_s, placements)]:
                 catalog.end_lease(id, began_s)
             for holder in [
                 id for id, inventory in catalog.inventories.items() if inventory.seen_s < began_s - FORGET_S

@@ -1,10 +1,14 @@
 """Conversion of task events from executors to log commands: validated and limited in size, whatever was received."""
 
+from msgspec import convert, msgpack
+
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import LIMITS
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.spec.counting import array_length
-from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, decode_results
+from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, BatchResult, Blob, KeptResult, decode_results
+
+_decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
 
 def task_event(event: pb.TaskEvent) -> TaskEvent:
@@ -33,7 +37,16 @@ def _results_problem(event: pb.TaskEvent) -> str:
     if (results := array_length(event.results)) > LIMITS.placement_tasks_max:  # too expensive to decode
         return f"{results} results for at most {LIMITS.placement_tasks_max} tasks"
     try:
-        results = len(decode_results(event.results))
+        results = len(_decode_batch(event.results)) if results > 1 else _count_single(event.results)
     except ValueError as error:
         return str(error)
     return "" if results == tasks else f"{results} results for {tasks} tasks"
+
+
+def _count_single(data: bytes) -> int:
+    """Raises ValueError. The archive could not read back the name of a blob that is invalid."""
+    results = decode_results(data)
+    for result in results:
+        if isinstance(result, KeptResult) and result.is_blob:
+            convert(result.blob, Blob)
+    return len(results)

@@ -36,7 +36,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import JobSpec, Millis
+from tiflow.spec.model import JobSpec, KeptResult, Millis
 
 Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
 
@@ -240,11 +240,13 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
         return
     if rerun & bit:
         return
-    url = _urls(row)[command.index - row.start]
-    if url is None:
+    kept = _locations(row)[command.index - row.start]
+    if kept is None:
         return  # the result is in the row itself
+    if kept.is_blob and not command.is_retry:
+        return  # a task with a durable result never runs again by itself
     alive = executor is not None and executor.alive and executor.incarnation == row.incarnation
-    if not command.missing and (alive or url):
+    if not command.missing and (alive or kept.url or kept.is_blob):
         return  # the result can still be fetched
     if job.spec.on_lost_result == "fail" and not command.is_retry:
         unset_succeeded(draft, (job.uid, row.group), command.index)
@@ -279,16 +281,19 @@ def _lost_bits(row: ResultRow) -> int:
     yet."""
     if row.outcome != "succeeded" or not row.results:
         return 0
-    lost = sum((url == "") << offset for offset, url in enumerate(_urls(row)))
+    lost = 0
+    for offset, kept in enumerate(_locations(row)):
+        if kept is not None and not (kept.url or kept.is_blob):
+            lost |= 1 << offset
     return lost & ~row.rerun_bits
 
 
-def _urls(row: ResultRow) -> list[str | None]:
-    """Return the URL of each result of a row; "": stored by its executor; None: stored in the row itself.
+def _locations(row: ResultRow) -> list[KeptResult | None]:
+    """Return where each result of a row is; None: in the row itself.
 
     Does not use `decode_results`: the leader has checked the results, with limits that may differ between releases.
     """
-    return [None if isinstance(one, bytes) else "".join(one[2:3]) for one in msgpack.decode(row.results)]
+    return [None if isinstance(one, bytes) else KeptResult(*one[:4]) for one in msgpack.decode(row.results)]
 
 
 def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:

@@ -183,7 +183,7 @@ executorGroups: {}
   #   resources: {limits: {nvidia.com/gpu: 1}}
   #   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
-# Results of more than 256 bytes. Without a store, they are on the volume of their executor.
+# Large results. Without a store, those of batches are only on the volume of their executor.
 results:
   # file:///results, with a volume in extraVolumes that all executors share; or s3://…, with an image that has s3fs
   store: ""

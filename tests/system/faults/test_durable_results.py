@@ -1,0 +1,163 @@
+"""The result of a single task survives power cuts and lost machines, and its task runs only once."""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+import pytest
+
+import tiflow
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.volumes import MIB, PowerCut, small_disks
+from tests.support.work import single
+from tiflow.errors import NotFound
+
+pytestmark = pytest.mark.tier(2)
+
+NewCluster = Callable[..., Cluster]
+LONG_S = 60 * SLOWDOWN
+WORK = Path(single.__file__).parent
+MASTERS = {"raft": {"disk-reserve-bytes": 2 * MIB}, "data": {"lease": "2s"}}
+EXECUTORS = {"retention": {"disk-reserve": "1MiB"}}
+STEP_SIZES = [1_002, 70_001, 70_003, 70_004]
+
+
+@pytest.fixture
+def power(tmp_path: Path) -> Iterator[PowerCut]:
+    """Tests request it before `new_cluster`, so that it is closed later."""
+    power = PowerCut(tmp_path, ["m1", "e1", "store"])
+    yield power
+    power.close()
+
+
+def cut_power(cluster: Cluster, power: PowerCut) -> None:
+    cluster.pause("m1")
+    cluster.kill_host("e1")
+    cluster.kill("m1")
+    power.cut()
+    power.restore()
+    for name in ("m1", "e1"):
+        cluster.restart(name)
+    cluster.wait_executors(1, within_s=LONG_S)
+
+
+def run_function(client: tiflow.Client, runs: Path, size: int, **options: Any) -> tiflow.JobHandle:
+    return client.run_python("single:letters_of", [[str(runs), size]], path=WORK, **options)
+
+
+def sizes_in(runs: Path) -> list[int]:
+    return sorted(map(int, runs.read_text().split()))
+
+
+def blobs_of(cluster: Cluster, *names: str) -> list[Path]:
+    return [path for name in names for path in cluster.data_dir(name).glob("**/blobs/*/*")]
+
+
+def test_results_survive_a_power_cut_and_then_their_executor(
+    power: PowerCut, new_cluster: NewCluster, tmp_path: Path
+):
+    metadata = {"metadata": {"retention": "0s"}}
+    cluster = new_cluster(1, 1, 2, tmp_path, master_config=MASTERS | metadata, executor_config=EXECUTORS)
+    client, runs = cluster.client(), tmp_path / "runs"
+    with tiflow.cluster(cluster.master_addrs):
+        waiting = client.job(single.workflow.submit(str(runs)).id)
+    eventually(lambda: sum(step.kind == "signal" for step in waiting.steps().steps), within_s=LONG_S)
+    script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero | tr '\\0' x"
+    jobs = {size: run_function(client, runs, size) for size in (300, 4_000, 700_000)}
+    jobs[9_000] = client.run_command(["sh", "-c", script], result="stdout")
+    ended = [job.wait(timeout_s=LONG_S).ended_at_ms for job in jobs.values()]
+    sizes = sorted([*jobs, *STEP_SIZES])
+
+    def check() -> None:
+        for size, job in jobs.items():
+            assert [(result.value, result.attempt) for result in job.results()] == [("x" * size, 1)]
+        assert sizes_in(runs) == sizes
+
+    cut_power(cluster, power)
+    check()
+    waiting.signal("go")
+    assert waiting.result(timeout_s=LONG_S) == "x" * sum(STEP_SIZES)
+
+    cluster.kill_host("e1")  # for good
+    eventually(lambda: client.cluster_status().archived == 6, within_s=LONG_S)
+    cluster.restart("m1")
+    cluster.wait_leader()
+    check()
+    assert waiting.result() == next(waiting.results()).value == "x" * sum(STEP_SIZES)
+    assert [job.info().ended_at_ms for job in jobs.values()] == ended
+    url = f"http://{cluster.http_addresses['m1']}/api/v1/jobs/{jobs[700_000].id}/results"
+    with urlopen(Request(url, headers=dict(cluster.metadata()))) as response:
+        assert json.load(response)["value"] == "x" * 700_000
+
+    def has_largest() -> bool:
+        return any(path.stat().st_size > 700_000 for path in blobs_of(cluster, "m1"))
+
+    assert has_largest()
+    jobs[700_000].delete()
+    eventually(lambda: not has_largest(), within_s=LONG_S)
+
+
+def test_the_shared_store_survives_a_power_cut(power: PowerCut, new_cluster: NewCluster, tmp_path: Path):
+    store = {"results": {"store": f"file://{tmp_path}/store/new"}}
+    cluster = new_cluster(1, 1, 1, tmp_path, master_config=MASTERS | store, executor_config=EXECUTORS | store)
+    runs = tmp_path / "runs"
+    job = run_function(cluster.client(), runs, 50_000)
+    job.wait(timeout_s=LONG_S)
+
+    cut_power(cluster, power)
+
+    assert [result.value for result in job.results()] == ["x" * 50_000]
+    assert sizes_in(runs) == [50_000]
+
+
+def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(1, 1, 1)
+    client, runs = cluster.client(), tmp_path / "runs"
+    assert cluster.cli("project", "set", "small", "--data-max", "1MiB").returncode == 0
+    first = run_function(client, runs, 700_000, project="small")
+    first.wait(timeout_s=LONG_S)
+    second, canceled = (run_function(client, runs, size, project="small") for size in (700_001, 700_002))
+
+    for job in (second, canceled):
+        eventually(lambda job=job: any("--data-max" in reason for reason in job.info().waiting), within_s=LONG_S)
+    assert client.run_command(["true"]).wait(timeout_s=LONG_S).state == "Finished", "the slot is free"
+    canceled.cancel()
+    assert canceled.wait(timeout_s=LONG_S).state == "Canceled"
+    cluster.restart("m1")
+    cluster.wait_leader()
+    first.delete()
+
+    assert second.wait(timeout_s=LONG_S).state == "Finished"
+    assert [(len(result.value), result.attempt) for result in second.results()] == [(700_001, 1)]
+    assert sizes_in(runs) == [700_000, 700_001, 700_002]
+
+
+@pytest.fixture
+def full_store(tmp_path: Path) -> Iterator[Path]:
+    """Return the file that fills the shared store."""
+    with small_disks(tmp_path, ["store"], 4 * MIB) as disks:
+        disks["store"].leave(0)
+        yield tmp_path / "store" / "ballast"
+
+
+def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluster, tmp_path: Path):
+    store = {"results": {"store": f"file://{full_store.parent}"}}
+    client, runs = new_cluster(1, 1, 2, master_config=store, executor_config=store).client(), tmp_path / "runs"
+    script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
+    jobs = [run_function(client, runs, 8_000), client.run_command(["sh", "-c", script], result="stdout")]
+
+    for job in jobs:
+        eventually(lambda job=job: job.info().running and b"for room" in log_of(job), within_s=LONG_S)
+    full_store.unlink()
+
+    assert [len(next(job.results()).value) for job in jobs] == [8_000, 9_000]
+    assert sizes_in(runs) == [8_000, 9_000]
+
+
+def log_of(job: tiflow.JobHandle) -> bytes:
+    with suppress(NotFound):  # it has not started
+        return b"".join(chunk.data for chunk in job.logs())
+    return b""

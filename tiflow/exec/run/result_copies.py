@@ -1,0 +1,91 @@
+"""Turns a large durable result into a blob on two machines, before its task is reported as succeeded.
+
+The leader checks the quota of the project and keeps the blob for the placement. This executor then copies the result
+into its own store, and the leader orders the second copy. The task waits for as long as any of this is impossible.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound, ResourceExhausted, TiflowError
+from tiflow.exec.agent.actions import Assignment, Perform
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.run.step_calls import StepCalls
+from tiflow.rpc import api
+from tiflow.spec.blobs import ResultFile
+from tiflow.spec.failures import cut
+from tiflow.spec.model import KeptResult
+from tiflow.spec.steps import StepRequest
+from tiflow.store.holder import Holder
+
+RETRY_S = 0.2
+
+
+class ResultCopies:
+    def __init__(self, context: ExecutorContext, perform: Perform, holder: Holder, step_calls: StepCalls) -> None:
+        self._context = context
+        self._perform = perform
+        self._holder = holder
+        self._step_calls = step_calls
+        self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
+
+    @property
+    def are_pending(self) -> bool:
+        return bool(self._running)
+
+    def begin(self, assignment: Assignment, result: KeptResult) -> None:
+        self._running[assignment.placement] = self._context.tasks.spawn(self._replicate(assignment, result))
+
+    def cancel_unless(self, is_needed: Callable[[int], bool]) -> None:
+        """Give up the results of the placements that are no longer needed."""
+        if self._running:
+            for placement in [one for one in self._running if not is_needed(one)]:
+                self._running.pop(placement).cancel()
+
+    async def _replicate(self, assignment: Assignment, result: KeptResult) -> None:
+        agent, placement = self._context.agent, assignment.placement
+        try:
+            await self._until_safe(assignment, result)
+            agent.replicated(placement, replace(result, is_blob=True))
+        except FailedPrecondition:  # the job takes no more results
+            agent.replicated(placement, None)
+        except (NotFound, InvalidArgument) as error:  # the task has changed the file, or lied about it
+            agent.replicated(placement, None, cut(f"the executor cannot keep the result of this task: {error}"))
+        del self._running[placement]
+        self._perform(())
+
+    async def _until_safe(self, assignment: Assignment, result: KeptResult) -> None:
+        uid = self._context.uid
+        file = ResultFile(uid, assignment.job_uid, assignment.group, assignment.start, assignment.attempt)
+        has_copied = False
+        while True:
+            try:
+                kept = await self._context.masters.call(api.KeepResult(assignment.placement, result.blob))
+                if kept.is_safe:
+                    return
+                if kept.problem:
+                    await self._wait_for_room(assignment, kept.problem)
+                elif kept.missing:
+                    if has_copied:  # the report of the holder has not reached the leader
+                        await asyncio.sleep(RETRY_S)
+                    await self._holder.copy_blobs(api.CopyBlobs(uid, assignment.project, (result.blob,), result=file))
+                    has_copied = True
+            except (ResourceExhausted, NoSpace) as error:
+                await self._wait_for_room(assignment, str(error))
+            except (FailedPrecondition, NotFound, InvalidArgument):
+                raise
+            except TiflowError:
+                await asyncio.sleep(RETRY_S)
+
+    async def _wait_for_room(self, assignment: Assignment, reason: str) -> None:
+        """Tell the leader why the task waits. The leader answers when it is time for another try."""
+        answered = asyncio.Event()
+        request = msgpack.encode(StepRequest(no_room=cut(reason)))
+        id = self._step_calls.ask(assignment.placement, assignment.start, request, lambda _: answered.set())
+        try:
+            await answered.wait()
+        finally:
+            self._step_calls.forget(id)
