@@ -5,6 +5,7 @@ The last test sends it events in random order, and checks its actions against a 
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw, msgpack

@@ -99,6 +99,7 @@ class Blobs:
     async def fetch(self, keys: Sequence[Key]) -> None:
         """Get blobs of one project into the store. Each is fetched once, however many callers want it. Raises
         TiflowError."""
+        await self.holder.open()
         while missing := await self.store.missing(keys):
             own = [key for key in missing if key not in self._fetching][:BLOBS_PER_REQUEST]
             if not own:
