@@ -60,7 +60,14 @@ def test_results_survive_a_power_cut_and_then_their_executor(
     power: PowerCut, new_cluster: NewCluster, tmp_path: Path
 ):
     metadata = {"metadata": {"retention": "0s"}}
-    cluster = new_cluster(1, 1, 2, tmp_path, master_config=MASTERS | metadata, executor_config=EXECUTORS)
+    cluster = new_cluster(
+        masters=1,
+        executors=1,
+        slots=2,
+        data_dir=tmp_path,
+        master_config=MASTERS | metadata,
+        executor_config=EXECUTORS,
+    )
     client, runs = cluster.client(), tmp_path / "runs"
     with tiflow.cluster(cluster.master_addrs):
         waiting = client.job(single.workflow.submit(str(runs)).id)
@@ -102,7 +109,14 @@ def test_results_survive_a_power_cut_and_then_their_executor(
 
 def test_the_shared_store_survives_a_power_cut(power: PowerCut, new_cluster: NewCluster, tmp_path: Path):
     store = {"results": {"store": f"file://{tmp_path}/store/new"}}
-    cluster = new_cluster(1, 1, 1, tmp_path, master_config=MASTERS | store, executor_config=EXECUTORS | store)
+    cluster = new_cluster(
+        masters=1,
+        executors=1,
+        slots=1,
+        data_dir=tmp_path,
+        master_config=MASTERS | store,
+        executor_config=EXECUTORS | store,
+    )
     runs = tmp_path / "runs"
     job = run_function(cluster.client(), runs, 50_000)
     job.wait(timeout_s=LONG_S)
@@ -114,7 +128,7 @@ def test_the_shared_store_survives_a_power_cut(power: PowerCut, new_cluster: New
 
 
 def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tmp_path: Path):
-    cluster = new_cluster(1, 1, 1)
+    cluster = new_cluster(masters=1, executors=1, slots=1)
     client, runs = cluster.client(), tmp_path / "runs"
     assert cluster.cli("project", "set", "small", "--data-max", "1MiB").returncode == 0
     first = run_function(client, runs, 700_000, project="small")
@@ -145,7 +159,10 @@ def full_store(tmp_path: Path) -> Iterator[Path]:
 
 def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluster, tmp_path: Path):
     store = {"results": {"store": f"file://{full_store.parent}"}}
-    client, runs = new_cluster(1, 1, 2, master_config=store, executor_config=store).client(), tmp_path / "runs"
+    client, runs = (
+        new_cluster(masters=1, executors=1, slots=2, master_config=store, executor_config=store).client(),
+        tmp_path / "runs",
+    )
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
     jobs = [run_function(client, runs, 8_000), client.run_command(["sh", "-c", script], result="stdout")]
 

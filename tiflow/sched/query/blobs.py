@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
-from tiflow.sched.state.model import Job, JobState, Schedule, job_state
+from tiflow.sched.state.model import Job, JobState, Schedule, group_spec, job_state
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
@@ -55,8 +55,8 @@ def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:
 def result_blobs(state: Tables, job: Job) -> dict[int, Blob]:
     """Return the durable results of a job that are blobs, by the number of their row."""
     found = {}
-    for group in job.spec.groups:
-        if not group.has_durable_result:
+    for group in state.groups_of(job):
+        if not (group.succeeded == 1 and group_spec(job, group).has_durable_result):
             continue
         for number, row in state.results.of_group(job.uid, group.name):
             if not row.results or row.rerun:
