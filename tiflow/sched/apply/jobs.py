@@ -61,7 +61,7 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     else:
         key = derive_key(state.origin, spec.project, "job", spec.id, token)
     job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms, key)
-    client, number = parse_token(token)
+    client, number = parse_token(token, job.id)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
 
