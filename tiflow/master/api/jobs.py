@@ -357,12 +357,13 @@ class JobService:
         if may_rerun(job, command) and not runs_again(state, command):
             await self.change(command, request.id)
             state, job = await self._context.find(self._context.state, request.id, request.uid)
+        name = names.shown(job.id)
         if job.spec.open and job.closed:
-            raise FailedPrecondition(f"job {job.id} runs no more tasks; submit it again")
+            raise FailedPrecondition(f"job {name} runs no more tasks; submit it again")
         if job.closed:
             raise FailedPrecondition(
-                f"job {job.id} was stopped early ({job.failure or 'it was canceled'}); continue it with "
-                f"`tiflow job retry {job.id}` and read its results again, or submit it again"
+                f"job {name} was stopped early ({job.failure or 'it was canceled'}); continue it with "
+                f"`tiflow job retry {name}` and read its results again, or submit it again"
             )
         return runs_again(state, command)
 
