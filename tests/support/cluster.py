@@ -362,10 +362,10 @@ class Cluster:
         self._add_executor(name, self._slots if slots is None else slots, data_dir, labels or {})
         self._processes[name].start()
 
-    def join_executor(self, name: str, token_file: Path) -> None:
+    def join_executor(self, name: str, token_file: Path, *options: str) -> None:
         """Start an executor that has only a join token."""
         argv = ["executor", "--join", self.master_addrs, "--addr", f"127.0.0.1:{free_port()}"]
-        argv += ["--data-dir", str(self.data_dir(name)), "--token-file", str(token_file)]
+        argv += ["--data-dir", str(self.data_dir(name)), "--token-file", str(token_file), *options]
         self._processes[name] = Process(name, argv, self.directory / f"{name}.log", self._env, forks=self._forks)
         self._processes[name].start()
 

@@ -98,6 +98,7 @@ LINES = (
     Line("project get research default", list[views.ProjectInfo]),
     Line("secret put research/db", views.SecretInfo, stdin="word"),
     Line("secret list", list[views.SecretInfo]),
+    Line("secret rotate-key", _keys(key=str)),
     Line("secret delete research/db", Deleted),
     Line("project delete research", Deleted),
     Line("executor list", list[_Executor]),
@@ -132,7 +133,8 @@ LINES = (
 )
 #: servers, and commands that work on the data of masters, on a database or on keys; their own tests run them
 OTHERS = {
-    "dev", "master", "executor", "completion", "cert ca", "cert issue", "cluster backup", "cluster restore",
+    "dev", "master", "executor", "completion", "cert ca", "cert issue", "cert rotate",
+    "cluster backup", "cluster restore",
     "raft backup", "raft restore", "raft log", "metadata migrate", "metadata status",
     "replicate precheck", "replicate status", "replicate check", "replicate skip",
 }  # fmt: skip

@@ -14,7 +14,7 @@ from tiflow.errors import InvalidArgument
 
 @click.group(cls=Group)
 def cert() -> None:
-    """Create and revoke TLS certificates.
+    """Create, rotate and revoke TLS certificates.
 
     \b
     Create an authority, and give both of its files to each master:
@@ -131,6 +131,57 @@ def revoke(name: str) -> None:
         echo(
             f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`"
         )
+
+
+@cert.command()
+@click.argument("directory", type=OutputPath(path_type=Path))
+@click.option(
+    "--from",
+    "old",
+    type=click.Path(path_type=Path),
+    metavar="DIRECTORY",
+    help="Begin. The directory has ca.pem and ca-key.pem of the current CA.",
+)
+@click.option("--finish", is_flag=True, help="Retire the old CA. Refuses while a process or a token needs it.")
+@click.option(
+    "--ignore",
+    "ignored",
+    multiple=True,
+    metavar="NAME",
+    help="A master, an executor or a token that may be locked out; may contain *, and may be repeated.",
+)
+@click.option(
+    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
+)
+def rotate(
+    directory: Path, old: Path | None, finish: bool, ignored: tuple[str, ...], timeout_s: float | None
+) -> None:
+    """Replace the certificate authority while the cluster runs.
+
+    Each of the two steps writes files into DIRECTORY, and waits until you have installed them. The first step creates
+    a CA there, unless the directory has one. It is safe to interrupt and repeat a step.
+
+    \b
+    Example:
+      tiflow cert rotate new-certs --from certs
+      tiflow cert rotate new-certs --finish
+    """
+    from tiflow.cli.rotation import Rotation
+
+    if finish == (old is not None):
+        raise InvalidArgument("use either --from to begin a rotation, or --finish to end it")
+    rotation = Rotation(connect()._masters, timeout_s, ignored)
+    if old is None:
+        fingerprint = rotation.finish_authority(directory)
+        message = "the old CA is retired"
+    else:
+        fingerprint = rotation.begin_authority(directory, old)
+        message = (
+            "masters and executors use the new CA. Now give each client a new token, and replace its ca.pem and its "
+            f"certificate if it has them. Then run `tiflow cert rotate {directory} --finish`"
+        )
+    if not print_data({"authority": fingerprint}):
+        echo(message)
 
 
 def _show(paths: dict[str, str]) -> None:

@@ -79,3 +79,23 @@ def delete(names: tuple[str, ...]) -> int:
         return Deleted(name)
 
     return for_each(names, delete_one, lambda one: echo(f"secret {one.name} is deleted"))
+
+
+@secret.command(name="rotate-key")
+@click.option(
+    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
+)
+def rotate_key(timeout_s: float | None) -> None:
+    """Encrypt all secrets with a new key, and delete the old key.
+
+    Waits until all masters run. Jobs are not disturbed, and it is safe to interrupt and repeat the command. Older
+    backups still need the old key, so first copy secret-keys/ from the data directory of a master.
+
+    \b
+    Example: tiflow secret rotate-key
+    """
+    from tiflow.cli.rotation import Rotation
+
+    key_id = Rotation(connect()._masters, timeout_s).rotate_secret_key()
+    if not print_data({"key": key_id}):
+        echo(f"all secrets use the new key; keep a copy of secret-keys/{key_id}, because new backups need it")

@@ -22,6 +22,7 @@ class JoinedCluster:
 
     id: str = ""
     masters: tuple[str, ...] = ()
+    authorities: bytes = b""  #: see `Access.authorities` in tiflow.proto
 
     @property
     def variables(self) -> dict[str, str]:

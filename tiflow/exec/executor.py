@@ -181,8 +181,10 @@ class Executor:
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(self._runner.preparer.task_files.run())
+        if self._startup.tls is not None:
+            context.tasks.spawn(context.boxes.keep_ca_published())
         if enrollment is not None:
-            context.tasks.spawn(enrollment.renew(lambda: context.masters.addresses, lambda: self._session.is_open))
+            context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))
 
     async def _run_session(self) -> None:
         """Run the tasks that the leader assigns until a signal arrives, and then drain."""
@@ -251,7 +253,6 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     if credentials is None and not config.security.insecure:
         credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
-    ca_path = startup.tls.ca_path if startup.tls else ""
     return ExecutorContext(
         config=config,
         uid=startup.uid,
@@ -259,7 +260,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         credentials=credentials,
         agent=Agent(startup.slots),
         guardian=startup.guardian,
-        boxes=Boxes(data_dir, key, ca_path, sandbox.policy, sandbox.uids, config.env),
+        boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
         journal=Journal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         channels=channels,

@@ -86,7 +86,7 @@ class Leadership:
         traces = None
         if self._export is not None:
             traces = Traces(context.config.traces.share, context.machine, context.proposer.wall_ms, self._export)
-        leader = Leader(term, context.replica, archive, context.secrets, context.comparison, traces)
+        leader = Leader(term, context.replica, archive, context.identity, context.secrets, context.comparison, traces)
         context.set_leader(leader, archive)
         try:
             await first(leader.run(), self._services.masters.upgrade.run())

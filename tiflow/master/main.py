@@ -223,6 +223,7 @@ class _Master:
         yield self._monitoring.run()
         yield self._services.open_join.run()
         yield credentials.watch_callers(context, self._requests)
+        yield credentials.end_old_connections(context)
         yield credentials.keep_files(context, self._requests)
         yield interpreter.collect_garbage()
 

@@ -128,6 +128,10 @@ class Driver:
         `transport.SERVER_OPTIONS`; otherwise it rejects snapshots and large entries."""
         server.add_generic_rpc_handlers((RaftHandlers(self._servicer),))
 
+    async def reconnect(self) -> None:
+        """Open new connections to the peers, so that their certificates are verified again."""
+        await self._transport.reconnect()
+
     async def check_address(self) -> None:
         """Raise FailedPrecondition if another process answers as this member at its address. Works before `start`."""
         identity = self._identity or read_identity(self._directory)

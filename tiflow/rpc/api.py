@@ -888,6 +888,13 @@ class DeleteSecret(Request[None], frozen=True):
     name: Text
 
 
+class RotateSecretKey(Request[str], frozen=True):
+    """Encrypt all secrets with a new key, retire the other keys, and return the id of the new key. Each repetition
+    draws another key."""
+
+    right = Right(ADMIN)
+
+
 # ---- blobs; see `tiflow.store`
 
 
@@ -993,7 +1000,9 @@ class CopyBlobs(HolderRequest[None], frozen=True):
 # ---- only between masters
 
 
-class WriteSecretKey(Request[None], frozen=True):
+class WriteSecretKey(Request[tuple[str, ...]], frozen=True):
+    """Store a key of the secrets, and return the ids of all keys of this master."""
+
     right = MASTERS_ONLY
     anywhere = True
     key: Digest

@@ -10,6 +10,8 @@ from tiflow import __version__
 from tiflow.security.tls import Tls
 from tiflow.spec.diagnosis import HostInfo
 
+TRUSTED_MAX = 32  #: fingerprints in an answer, whose size is limited
+
 
 def host_info(tls: Tls | None, data_dir: str = "", **more: Any) -> HostInfo:
     """Return what all processes know, with `more` fields."""
@@ -27,5 +29,8 @@ def host_info(tls: Tls | None, data_dir: str = "", **more: Any) -> HostInfo:
         with suppress(ModuleNotFoundError):  # tiflow-client cannot read certificates
             found["certificate_end_ms"] = int(tls.valid_until_s() * 1_000)
             found["certificate_is_due"] = tls.expires_soon()
+        if tls.cert_path:
+            found["authority"] = tls.authority_digest()
+        found["trusted"] = tls.trusted()[:TRUSTED_MAX]
     kernel = f"{platform.system()} {platform.release()} {platform.machine()}"
     return HostInfo(version=__version__, python=sys.version.split()[0], kernel=kernel, **found | more)

@@ -63,9 +63,13 @@ class Connections:
         (certificate,) = shown["x509_pem_cert"]
         if certificate == guest.CERTIFICATE:
             return None
-        return self.by_proof(b"".join((certificate, *shown.get("x509_pem_cert_chain", ()))))
+        return self.by_proof(b"".join((certificate, *shown.get("x509_pem_cert_chain", ()))), self._stamp())
 
-    def _by_proof(self, proof: Any) -> Principal | None:
+    def _stamp(self) -> object:
+        return self._credentials and self._credentials.stamp()
+
+    def _by_proof(self, proof: Any, stamp: object = None) -> Principal | None:
+        """`stamp` only keys the cache, because a connection can outlive the trust in the CA of its certificate."""
         if isinstance(self._credentials, LocalKey):
             return self._credentials.identify(proof, self._ports)
         principal = self._credentials.identify(proof) if self._credentials else None

@@ -362,10 +362,12 @@ class History(_message.Message):
     def __init__(self, id: _Optional[str] = ..., after: _Optional[int] = ...) -> None: ...
 
 class Access(_message.Message):
-    __slots__ = ("revoked_revision",)
+    __slots__ = ("revoked_revision", "authorities")
     REVOKED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    AUTHORITIES_FIELD_NUMBER: _ClassVar[int]
     revoked_revision: int
-    def __init__(self, revoked_revision: _Optional[int] = ...) -> None: ...
+    authorities: bytes
+    def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project", "failures", "job_key")

@@ -89,6 +89,8 @@ class MasterChannel:
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[tuple[object, ...], Any] = {}  #: by the arguments of `channel`
+        self._stamp = 0  #: of the certificates with which `_channels` were opened
+        self._replaced: list[Any] = []  #: the channels of the previous certificates, which may still have calls
         self.times_closed = 0  #: lets a caller see that `close` has ended its call
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self.stale_address = ""  #: of a master that may answer reads from its own copy
@@ -232,11 +234,16 @@ class MasterChannel:
 
     @property
     def tls(self) -> Tls | None:
-        """The certificates for TLS. The first use may fetch the CA, and raise Unavailable or Unauthenticated."""
+        """The certificates for TLS. The CA that the token names is fetched at the first use, and again when the file
+        of the token names another CA. That can raise Unavailable or Unauthenticated."""
+        if not (self._token and self._fingerprint):
+            return self._tls
+        named = self._token.authority() or self._fingerprint
         deadline = time.monotonic() + self.refused_s
-        while self._tls is None and self._fingerprint:
+        while self._tls is None or named != self._fingerprint:
             try:
-                self._tls = trust_by_fingerprint(self.addresses, self._fingerprint)
+                self._tls = trust_by_fingerprint(self.addresses, named)
+                self._fingerprint = named
             except Unavailable as error:
                 if time.monotonic() >= deadline:
                     raise Unavailable(f"{error}; is the cluster up? check these addresses") from None
@@ -245,7 +252,8 @@ class MasterChannel:
 
     def close(self) -> None:
         with self._lock:
-            channels, self._channels = list(self._channels.values()), {}
+            channels = [*self._channels.values(), *self._replaced]
+            self._channels, self._replaced = {}, []
             self.times_closed += 1
         for channel in channels:
             channel.close()
@@ -263,8 +271,12 @@ class MasterChannel:
 
         `changes` are the gRPC options that differ from the defaults."""
         tls = self.tls  # not under the lock, which `close` needs
+        stamp = tls.stamp() if tls else 0
         key = address, changes, to_master
         with self._lock:
+            if stamp != self._stamp:  # a channel keeps the certificates with which it was opened
+                self._replaced = list(self._channels.values())
+                self._channels, self._stamp = {}, stamp
             if key not in self._channels:
                 self._channels[key] = self.open_channel(address, tls, channel_options(changes), to_master=to_master)
             return self._channels[key]

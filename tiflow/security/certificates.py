@@ -1,4 +1,10 @@
-"""A small certificate authority (CA), whose key and certificate are files in a directory."""
+"""A small certificate authority (CA), whose key and certificate are files in a directory.
+
+A CA is replaced with the help of a cross-certificate, which is the public key of the new CA signed by the old CA
+(RFC 4210, 4.4). During a rotation, the file of the new CA also holds the cross-certificate and the old CA, and each
+certificate that it signs is followed by the cross-certificate. A process with the new files therefore accepts, and is
+accepted by, a process with the old files, so that they can be installed in any order.
+"""
 
 import hashlib
 import ipaddress
@@ -67,12 +73,10 @@ def create_authority(directory: Path, days: int) -> Path:
 def new_authority(days: int) -> tuple[bytes, bytes]:
     """Return the certificate and the private key of a new CA, as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "tiflow CA")])
-    usage = {key: key in ("key_cert_sign", "crl_sign") for key in _KEY_USAGES}
+    # a cross-certificate needs a path length of 1, and a successor with another name
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"tiflow CA {os.urandom(4).hex()}")])
     certificate = (
-        _builder(name, name, key.public_key(), timedelta(days))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(x509.KeyUsage(**usage), critical=True)
+        _for_authority(_builder(name, name, key.public_key(), timedelta(days)), path_length=1)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
@@ -83,10 +87,11 @@ class Authority:
     """A CA with its private key. Raises FailedPrecondition if its files cannot be used."""
 
     def __init__(self, path: Path, key_path: Path, cluster: str = DEFAULT_CLUSTER) -> None:
-        self.path, self._cluster = path, cluster
+        self.path, self._key_path, self._cluster = path, key_path, cluster
         try:
-            certificates = x509.load_pem_x509_certificates(path.read_bytes())
-            key = load_pem_private_key(key_path.read_bytes(), None)
+            self._source = self._read()
+            certificates = x509.load_pem_x509_certificates(self._source[0])
+            key = load_pem_private_key(self._source[1], None)
         except FileNotFoundError as error:
             raise FailedPrecondition(
                 f"{error.filename} not found; create a certificate authority with `tiflow cert ca {path.parent}`"
@@ -96,17 +101,64 @@ class Authority:
         own = [one for one in certificates if one.public_key() == key.public_key()]
         if not own or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise FailedPrecondition(f"{key_path}: must be the EC or RSA key of a certificate in {path}")
-        self.certificate, self._key, self._trusted = own[0], key, certificates
+        self.certificate, self._key = own[0], key
+        self.fingerprint = own[0].fingerprint(hashes.SHA256()).hex()
+        self.cross_certificates = [one for one in own if one.issuer != own[0].issuer]  #: only during a rotation
+        self._trusted = list(dict.fromkeys([own[0], *certificates]))
+        self.trusted_digest = hashlib.sha256(self.trusted()).digest()
+
+    @classmethod
+    def in_directory(cls, directory: Path, cluster: str = DEFAULT_CLUSTER) -> "Authority":
+        return cls(*_files(directory, CA), cluster)
+
+    def reloaded(self) -> "Authority":
+        """Return the CA that its files hold now; itself if they have not changed. Raises FailedPrecondition."""
+        with suppress(OSError):
+            if self._read() == self._source:
+                return self
+        return Authority(self.path, self._key_path, self._cluster)
+
+    def _read(self) -> tuple[bytes, bytes]:
+        return self.path.read_bytes(), self._key_path.read_bytes()
+
+    def succeed(self, old: "Authority") -> None:
+        """Add a cross-certificate and the certificates of `old` to its file. Raises FailedPrecondition, OSError."""
+        if old.cross_certificates:
+            raise FailedPrecondition(
+                f"{old.path}: is still being rotated in; first run `tiflow cert rotate {old.path.parent} --finish`"
+            )
+        if old.certificate.subject == self.certificate.subject:
+            raise FailedPrecondition(f"{self.path}: has the same subject as {old.path}; use another common name")
+        if getattr(_extension(old.certificate, x509.BasicConstraints), "path_length", None) == 0:
+            raise FailedPrecondition(
+                f"{old.path}: has the path length 0, so it cannot sign its successor; follow the steps for a CA "
+                "without its key in docs/runbooks.md"
+            )
+        validity = self.certificate.not_valid_after_utc - datetime.now(UTC)
+        builder = _builder(self.certificate.subject, old.certificate.subject, self._key.public_key(), validity)
+        cross_certificate = (
+            _for_authority(builder, path_length=0)
+            .add_extension(x509.SubjectKeyIdentifier(self._key_identifier().key_identifier or b""), critical=False)
+            .add_extension(old._key_identifier(), critical=False)
+            .sign(old._key, hashes.SHA256())
+        )
+        write_file(self.path, _joined([*self._trusted, cross_certificate, *old._trusted]), mode=0o644)
+
+    def drop_predecessor(self) -> None:
+        """Remove the cross-certificate and its signer from its file. Raises OSError."""
+        old_names = {one.issuer for one in self.cross_certificates}
+        kept = [one for one in self._trusted if one not in self.cross_certificates and one.subject not in old_names]
+        write_file(self.path, _joined(kept), mode=0o644)
 
     def key_pem(self) -> bytes:
         return _pem(self._key)
 
     def trusted(self) -> bytes:
-        """Return all certificates in its file as PEM, and nothing else that the file may contain."""
-        return b"".join(one.public_bytes(Encoding.PEM) for one in self._trusted)
+        """Return all certificates in its file as PEM, its own first, and nothing else that the file may contain."""
+        return _joined(self._trusted)
 
     def sign(self, public_key: Any, principal: Principal, hosts: Sequence[str], validity: timedelta) -> bytes:
-        """Return a certificate as PEM. Raises InvalidArgument if a host is invalid."""
+        """Return a certificate with its chain as PEM. Raises InvalidArgument if a host is invalid."""
         if len(hosts) > HOSTS_MAX:
             raise InvalidArgument(f"--host: must be given at most {HOSTS_MAX} times, got {len(hosts)}")
         _check_not_reserved("NAME", principal.name)
@@ -127,7 +179,7 @@ class Authority:
             .add_extension(self._key_identifier(), critical=False)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
         )
-        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
+        return _joined([builder.sign(self._key, hashes.SHA256()), *self.cross_certificates])
 
     def issue(self, directory: Path, stem: str, principal: Principal, hosts: Sequence[str], days: int) -> Paths:
         """Create a key and its certificate: STEM-key.pem and STEM.pem."""
@@ -155,7 +207,7 @@ def issue(
             raise InvalidArgument(
                 f"{key} = {show(name)}: must be 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved for the CA"
             )
-    return Authority(*_files(directory, CA), cluster).issue(directory, principal.name, principal, hosts, days)
+    return Authority.in_directory(directory, cluster).issue(directory, principal.name, principal, hosts, days)
 
 
 def public_key_of(key_path: Path) -> bytes:
@@ -312,6 +364,16 @@ def _builder(
         .not_valid_before(VALID_FROM)
         .not_valid_after(now + validity)
     )
+
+
+def _for_authority(builder: x509.CertificateBuilder, path_length: int) -> x509.CertificateBuilder:
+    usage = {key: key in ("key_cert_sign", "crl_sign") for key in _KEY_USAGES}
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
+    return builder.add_extension(x509.KeyUsage(**usage), critical=True)
+
+
+def _joined(certificates: Sequence[x509.Certificate]) -> bytes:
+    return b"".join(one.public_bytes(Encoding.PEM) for one in certificates)
 
 
 def _general_name(host: str) -> x509.GeneralName:

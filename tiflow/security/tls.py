@@ -5,15 +5,18 @@ host name MASTER_HOST, which clients check. Changed files are read again, so a r
 are invalid, for example during a copy, the last valid ones are used.
 """
 
+import asyncio
+import base64
 import hashlib
 import ipaddress
 import os
+import re
 import socket
 import ssl
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
@@ -39,6 +42,7 @@ FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
 SOON_S = 14 * 86_400
 RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
+WATCH_S = 0.5  #: interval at which a server checks whether it has stopped trusting a CA
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
 _WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
 #: words in gRPC's descriptions of connections that failed because of a certificate
@@ -62,6 +66,7 @@ class _InUse(Struct):
     process: tuple[str, str] | None = None  #: kind and host; None: a client
     stamp: object = None  #: of the files that were checked last
     recheck_s: float = float("inf")
+    is_held: bool = False  #: see `Tls.hold`
 
 
 class Tls(Struct, tag=True, dict=True):
@@ -96,6 +101,33 @@ class Tls(Struct, tag=True, dict=True):
 
         authorities, chain = self._parse(self._files())
         return next(one.fingerprint(SHA256()).hex() for one in authorities if is_signed(chain, [one]))
+
+    def trusted_pem(self) -> bytes:
+        """Return the last valid content of `ca_path`."""
+        return self._files().ca
+
+    def trusted(self) -> tuple[str, ...]:
+        """Return the fingerprints of the trusted CAs."""
+        return fingerprints(self.trusted_pem())
+
+    async def retirements(self) -> AsyncIterator[None]:
+        """Yield whenever a CA is no longer trusted. A server then ends what callers have opened with certificates."""
+        before = self.trusted()
+        while True:
+            await asyncio.sleep(WATCH_S)
+            trusted = self.trusted()
+            if set(before) - set(trusted):
+                yield
+            before = trusted
+
+    @contextmanager
+    def hold(self) -> Iterator[None]:
+        """Keep using the current files while this process writes a key and its certificate, one after the other."""
+        self._in_use.is_held = True
+        try:
+            yield
+        finally:
+            self._in_use.is_held = False
 
     def valid_until_s(self) -> float:
         """Return when its certificate, an intermediate one, or the last of the CAs expires, as a Unix time."""
@@ -325,7 +357,7 @@ class Tls(Struct, tag=True, dict=True):
         if (used := in_use.files) is None:
             self._parse(used := self._read())
             in_use.files, in_use.stamp = used, stamp
-        elif stamp != in_use.stamp or time.monotonic() >= in_use.recheck_s:
+        elif not in_use.is_held and (stamp != in_use.stamp or time.monotonic() >= in_use.recheck_s):
             in_use.stamp, in_use.recheck_s = stamp, float("inf")
             in_use.files = used = self._renewed(used)
         return used
@@ -390,6 +422,12 @@ def _open(address: str, credentials: Credentials, options: Options, to_master: b
     return new_channel(address, None, options, aio=aio)
 
 
+def fingerprints(pem: bytes) -> tuple[str, ...]:
+    """Return the SHA-256 of each certificate in valid PEM, in hexadecimal."""
+    bodies = re.findall(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END", pem)
+    return tuple(hashlib.sha256(base64.b64decode(body)).hexdigest() for body in bodies)
+
+
 def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
     """Return the settings of a client that trusts the CA with this SHA-256, which it gets from one of the masters.
 
@@ -405,13 +443,13 @@ def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
             silent.append(_describe_silence(address, error))
             continue
         for pem in shown:
-            if hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest() == fingerprint:
+            if fingerprint in fingerprints(pem.encode()):
                 return Tls("the CA that the token names", ca_pem=pem.encode())
     if len(silent) == len(addresses):
         raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
     raise Unauthenticated(
-        f"{', '.join(addresses)}: does not have the CA that the token names; check the address, or create the token "
-        "in that cluster"
+        f"{', '.join(addresses)}: does not have the CA that the token names; check the address, or ask for a new "
+        "token of that cluster, whose CA may have been rotated"
     )
 
 

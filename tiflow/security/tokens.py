@@ -35,6 +35,7 @@ class TokenInfo(Struct, frozen=True):
     by: str  #: name of its creator
     created_at_ms: int | None = None  #: None for a token in the settings of the masters
     expires_at_ms: int | None = None  #: None: never
+    authority: str = ""  #: fingerprint of the CA that it names; "" without TLS, or for a token in a master's files
 
 
 def new_token(authority: str = "", *, prefix: str = "tf") -> str:

@@ -28,6 +28,9 @@ class HostInfo(Struct, frozen=True, omit_defaults=True):
     cgroups: str | None = None  #: "on", "off" by its settings, or why tasks have no cgroups
     certificate_end_ms: Millis | None = None  #: of its certificate or its CA
     certificate_is_due: bool = False  #: whether the renewal is overdue
+    authority: str = ""  #: fingerprint of the CA that has signed its certificate
+    trusted: tuple[str, ...] = ()  #: fingerprints of the CAs that it trusts
+    secret_keys: tuple[str, ...] = ()  #: ids of the keys for secrets that a master has
     settings: dict[str, Any] | None = None  #: without secrets; only for administrators
     log: str | None = None  #: the end of its own log; only for administrators
 

@@ -66,6 +66,8 @@ class WebServer:
             async with tasks.Scope("HTTP ports") as ports:
                 for listener in sockets:
                     ports.spawn(self._accept(listener, connections))
+                if self._tls:
+                    ports.spawn(self._close_after_retirements(self._tls.tls))
                 await self._stopping.wait()
             for listener in sockets:
                 listener.close()
@@ -73,6 +75,13 @@ class WebServer:
 
     def stop(self) -> None:
         self._stopping.set()
+
+    async def _close_after_retirements(self, tls: Tls) -> None:
+        """Only a handshake verifies a certificate, so a caller must connect again when a CA is no longer trusted."""
+        async for _ in tls.retirements():
+            for connection in self._connections:
+                if connection.may_have_certificate():
+                    connection.close_after_response()
 
     async def _drain(self) -> None:
         for connection in self._connections:
@@ -129,16 +138,16 @@ class _Tls:
     """Changed files are used from the next handshake on, if they are valid."""
 
     def __init__(self, tls: Tls) -> None:
-        self._tls, self._stamp = tls, tls.stamp()
+        self.tls, self._stamp = tls, tls.stamp()
         self._context = self._load()
 
     def context(self) -> ssl.SSLContext:
-        if (stamp := self._tls.stamp()) != self._stamp:
+        if (stamp := self.tls.stamp()) != self._stamp:
             self._context, self._stamp = self._load(), stamp
         return self._context
 
     def _load(self) -> ssl.SSLContext:
-        context = self._tls.context(server_side=True)
+        context = self.tls.context(server_side=True)
         context.verify_mode = ssl.CERT_OPTIONAL  # probes and callers with a token have none
         context.options |= ssl.OP_NO_TICKET  # so that each connection has its certificate verified
         context.num_tickets = 0
@@ -189,6 +198,9 @@ class _Connection(asyncio.Protocol):
         disconnect(self._socket)  # during the handshake there is no transport
         if self._transport is not None:
             self._transport.abort()
+
+    def may_have_certificate(self) -> bool:
+        return self._transport is None or CERTIFICATE in self._state
 
     def close_after_response(self) -> None:
         self._closes_after_response = True

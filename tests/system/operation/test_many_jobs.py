@@ -204,7 +204,14 @@ def manage(ask: Ask) -> None:
         ask(request)
     for request in (api.PutSecret("default/s", "s"), api.DeleteSecret("default/s"), api.GetTicket(1, "e")):
         ask(request)
-    for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.CloseJoining):
+    for kind in (
+        api.GetCaller,
+        api.ListTokens,
+        api.ListSecrets,
+        api.RotateSecretKey,
+        api.ReadAudit,
+        api.CloseJoining,
+    ):
         ask(kind())
     for request in (api.InspectMaster(), api.InspectExecutors(), api.ReportMaster(), api.ReportExecutor("e1")):
         ask(request)

@@ -42,7 +42,7 @@ ALLOWED = {
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
-    "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
+    "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement",
     "metrics": "GetCaller",

@@ -215,7 +215,7 @@ def wait_for(path):
 
 
 def boxes_in(data_dir: Path, level: str = "off") -> Boxes:
-    return Boxes(str(data_dir), bytes(32), "", Policy(level), range(os.geteuid(), os.geteuid() + 1))
+    return Boxes(str(data_dir), bytes(32), None, Policy(level), range(os.geteuid(), os.geteuid() + 1))
 
 
 def alive(pid: int) -> bool:

@@ -16,7 +16,7 @@ from tiflow.exec.linux import task_user
 from tiflow.exec.sandbox.policy import Policy
 
 uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
-print(pool.Boxes(sys.argv[1], b"key", "", Policy("user"), range(uid, uid + 1)).take("task").exists)
+print(pool.Boxes(sys.argv[1], b"key", None, Policy("user"), range(uid, uid + 1)).take("task").exists)
 print(open(sys.argv[1] + "/results/1/main/0.1").read(), open(sys.argv[1] + "/files/1/main/0.1").read())
 """
 

@@ -17,6 +17,7 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
+from tiflow.sched.apply.access import secrets_digest
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
@@ -63,6 +64,7 @@ from tiflow.sched.state.commands import (
     RegisterExecutor,
     ReleaseFiles,
     RerunLost,
+    ResealSecrets,
     RestoreJob,
     ResumeJob,
     RetryTasks,
@@ -546,7 +548,7 @@ class Recorder:
         self.propose(submit, replace(submit, token=f"{token}1"), replace(parts[0], uid=1))
 
     def use_tokens(self) -> None:
-        old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key")
+        old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key", authority="ca")
         new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
@@ -555,6 +557,8 @@ class Recorder:
         self.propose(joiner, OpenJoining(1 << 42, ("m2:1",)), joiner, joiner, CloseJoining("a reason"), joiner)
         secret = Secret("default/db", "key", b"sealed", "admin", 1)
         self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
+        reseal = ResealSecrets("new", {secret.name: b"again"}, secrets_digest(self.machine.state.access), ("key",))
+        self.propose(reseal, reseal, PutSecret(secret))
         group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})
         self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))
         sent, pack = Files("/p", is_sent=True), Attachment(Blob("0" * 64, 10), "pack", 1, 2)

@@ -68,7 +68,9 @@ class Stage:
         )
         self.replica = lone_replica(self.machine, self.raft, self.proposer, config)
         self.archive = Mock()
-        self.leader = Leader(1, self.replica, self.archive, Mock(key_ids=None), Mock(undecided=False), None)
+        self.leader = Leader(
+            1, self.replica, self.archive, Mock(signing_digest=b""), Mock(key_ids=None), Mock(undecided=False), None
+        )
         self.sent: asyncio.Queue[pb.ExecutorMessage] = asyncio.Queue()
         self.received: list[pb.LeaderMessage] = []
         self.tasks: list[asyncio.Task[None]] = []

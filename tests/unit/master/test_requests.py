@@ -34,6 +34,7 @@ WRITES = {
     "PutSecret",
     "DeleteSecret",
     "WriteSecretKey",
+    "RotateSecretKey",
     "RevokeCertificates",
     "AdmitMaster",
     "CloseJoining",

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from random import SystemRandom
+from typing import TYPE_CHECKING
 
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout
@@ -23,7 +24,11 @@ from tiflow.exec.sandbox.policy import Policy
 from tiflow.security.files import write_file
 from tiflow.security.signed import task_token
 
+if TYPE_CHECKING:  # an executor imports this module before it may import gRPC
+    from tiflow.security.tls import Tls
+
 FREE_MAX = 48
+PUBLISH_S = 1.0  #: interval at which the tasks' copy of the CA is compared with the original
 #: removes files that nothing waits for; there may be millions, which must not delay other work
 REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
 _OF_ANOTHER_USER = re.compile(
@@ -115,15 +120,15 @@ class Boxes:
 
     Args:
         key: Signs the tokens of tasks.
-        ca_path: Certificate that tasks need to reach the cluster; "": none.
+        tls: Has the CAs that tasks need to reach the cluster; None: the cluster has no TLS.
         uids: From which each box gets its own; or the single one of all.
         fixed: Variables that the settings of the executor have set.
     """
 
     def __init__(
-        self, data_dir: str, key: bytes, ca_path: str, policy: Policy, uids: range, fixed: Collection[str] = ()
+        self, data_dir: str, key: bytes, tls: "Tls | None", policy: Policy, uids: range, fixed: Collection[str] = ()
     ) -> None:
-        self._data_dir, self._key, self._ca_path = data_dir, key, ca_path
+        self._data_dir, self._key, self._tls = data_dir, key, tls
         self._policy, self.uids, self._fixed = policy, uids, fixed
         self._free: list[Box] = []
         self._numbers = itertools.count(1)
@@ -184,13 +189,23 @@ class Boxes:
             variables["TIFLOW_OWN_TMP"] = "1"
         return variables
 
+    async def keep_ca_published(self) -> None:
+        """Let the clients in running tasks and in warm workers follow a rotation of the CA, until canceled."""
+        while True:
+            self._publish_ca()
+            await asyncio.sleep(PUBLISH_S)
+
+    def has_current_ca(self) -> bool:
+        """Whether tasks trust the same CAs as the executor."""
+        return self._tls is None or self._ca == self._tls.trusted_pem()
+
     def _publish_ca(self) -> dict[str, str]:
         """Copy the certificate, again when it has changed: it often lies beside a key, which tasks cannot reach."""
-        if not self._ca_path:
+        if self._tls is None:
             return {}
         copy = f"{layout.public_dir(self._data_dir)}/ca.pem"
         with suppress(OSError):
-            current = Path(self._ca_path).read_bytes()
+            current = self._tls.trusted_pem()
             if current != self._ca:
                 write_file(Path(copy), current, mode=0o644)
                 os.chmod(copy, 0o644)  # whatever the umask

@@ -1,6 +1,8 @@
 """The certificate of an executor that the masters sign. Its key never leaves its data directory."""
 
 import asyncio
+import hashlib
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,6 +15,7 @@ from tiflow.base.values import format_address, parse_address
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
+from tiflow.exec.context import ExecutorContext
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import tokens
@@ -79,7 +82,7 @@ class Enrollment:
                 time.sleep(CHECK_S)
         return self._tls
 
-    async def renew(self, masters: Callable[[], list[str]], is_connected: Callable[[], bool]) -> None:
+    async def renew(self, context: ExecutorContext, is_connected: Callable[[], bool]) -> None:
         """Keep the certificate valid. Without a session it may be revoked, so a new token is tried, too."""
         pause_s, was_connected = CHECK_S, True
         while True:
@@ -87,9 +90,13 @@ class Enrollment:
             is_cut_off, was_connected = not (was_connected or is_connected()), is_connected()
             try:
                 if is_cut_off:
-                    await asyncio.to_thread(self._check_authority, masters())
-                if self._is_due() or (is_cut_off and self._has_token()):
-                    await asyncio.to_thread(self._obtain, masters())
+                    await asyncio.to_thread(self._check_authority, context.masters.addresses)
+                if (
+                    self._is_due()
+                    or self._is_outdated(context.cluster.authorities)
+                    or (is_cut_off and self._has_token())
+                ):
+                    await asyncio.to_thread(self._obtain, context.masters.addresses)
                 pause_s = CHECK_S
             except (TiflowError, OSError) as error:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))
@@ -127,10 +134,17 @@ class Enrollment:
             shown = trust_on_first_use(masters).ca_pem
             if not is_signed_by(Path(self._tls.cert_path).read_bytes(), shown):
                 reason = (
-                    "the masters have another CA than when this executor joined; if the cluster was created anew, "
-                    f"stop this executor, delete {self._config.data_dir}, and start it again"
+                    "the masters have another CA than when this executor joined; if the CA was rotated, "
+                    f"{self._remedy_after_rotation()}; if the cluster was created anew, stop this executor, delete "
+                    f"{self._config.data_dir}, and start it again"
                 )
                 log.warning("other_cluster", throttle="other_cluster", reason=reason)
+
+    def _remedy_after_rotation(self) -> str:
+        remedy = f"save the output of `tiflow executor token --name {self._name()}` as {self._token_file.absolute()}"
+        if self._security.ca_path:
+            return f"copy the new CA to {self._security.ca_path}, and {remedy}"
+        return remedy
 
     def _has_token(self) -> bool:
         """Whether the file has content. A shell creates it before the command that fills it has run."""
@@ -154,6 +168,13 @@ class Enrollment:
             since_s, until_s = Path(self._tls.cert_path).stat().st_mtime, self._tls.own()[1].expires_at_ms / 1_000
             return not since_s <= time.time() < since_s + (until_s - since_s) / RENEWALS
         return True
+
+    def _is_outdated(self, announced: bytes) -> bool:
+        """Whether the CAs of the leader have changed since it signed the certificate. Raises OSError."""
+        if not announced:
+            return False
+        was_interrupted = self._ca.stat().st_mtime_ns > os.stat(self._tls.cert_path).st_mtime_ns
+        return was_interrupted or announced != hashlib.sha256(self._ca.read_bytes()).digest()
 
     def _obtain(self, masters: list[str]) -> None:
         """Ask with the current certificate, or else with the token, or else without a proof."""

@@ -46,6 +46,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._inspect = partial(
             host_info, tls, context.data_dir, disk_reserve_bytes=reserve_bytes, cgroups=cgroup_mode
         )
+        self._boxes = context.boxes
         self._uid = context.uid
         self._config = context.config
         self._data_dir = context.data_dir
@@ -141,6 +142,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
         host = self._inspect()
+        if not self._boxes.has_current_ca():  # a rotation must wait for the clients in tasks
+            host = replace(host, authority="")
         if request.in_full:
             host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))
         return pb.Chunk(data=msgpack.encode(host))

@@ -308,6 +308,10 @@ class Session:
                 self._search.reset()
             log.info("session_closed", address=address)
 
+    def _take_access(self, access: pb.Access) -> None:
+        self._gate.take_access(access)
+        self._context.cluster.authorities = access.authorities
+
     def _hello(self) -> pb.Hello:
         identity = self._identity
         return pb.Hello(
@@ -368,7 +372,7 @@ class Session:
         self._cluster_id = welcome.cluster_id
         self._incarnation = welcome.incarnation
         self._pace = Pace.of(welcome)
-        self._gate.take_access(welcome.access)
+        self._take_access(welcome.access)
         # after a move of the cluster, attempts to reach its former masters would use up the lease in each election
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
@@ -509,7 +513,7 @@ class Session:
                     self._compare_clock(message.lease_grant.wall_ms, sent)
                     self._gate.take_time(message.lease_grant.wall_ms)
             case "access":
-                self._gate.take_access(message.access)
+                self._take_access(message.access)
             case "assignments":
                 self._check_term(message.assignments.term)
                 self._assign(message.assignments.assignments)

@@ -168,6 +168,7 @@ class Services:
             api.PutSecret: self.secrets.put_secret,
             api.ListSecrets: self.secrets.list_secrets,
             api.DeleteSecret: self.secrets.delete_secret,
+            api.RotateSecretKey: self.secrets.rotate_secret_key,
             api.WriteSecretKey: self.secrets.write_secret_key,
             api.ReadSecretKey: self.secrets.read_secret_key,
             api.GetAuthority: self.joining.get_authority,

@@ -41,6 +41,7 @@ class HostService:
         self._machine = context.machine
         self._channels = context.channels
         self._credentials = context.identity.credentials
+        self._secret_keys = context.secrets.key_ids
         self._masters = config.raft.peers or (config.advertise_addr,)
         self._connections = asyncio.Semaphore(CONNECTIONS_MAX)
         self._answers: dict[str, HostInfo] = {}  #: by the uid of the executor
@@ -84,6 +85,7 @@ class HostService:
             name=self._config.name,
             address=self._config.advertise_addr,
             fsync_ms=fsync_s and fsync_s * 1_000,
+            secret_keys=tuple(self._secret_keys),
         )
 
     async def _ask_master(self, request: api.InspectMaster | api.ReportMaster) -> HostInfo | None:

@@ -1,6 +1,6 @@
 """The service for the secrets of jobs."""
 
-from tiflow.errors import NotFound
+from tiflow.errors import NotFound, Unavailable
 from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.state.commands import DeleteSecret, PutSecret
@@ -26,7 +26,10 @@ class SecretService:
                 f"{project}` creates it"
             )
         secret = await self._context.secrets.seal(request.name, value, caller.name)
-        return self._info(await self._proposer.propose(PutSecret(secret)))
+        stored = await self._proposer.propose(PutSecret(secret))
+        if stored is None:
+            raise Unavailable("the key of the secrets was rotated during this call; try again")
+        return self._info(stored)
 
     async def list_secrets(self, request: api.ListSecrets, caller: Caller) -> list[SecretInfo]:
         secrets = (await self._context.read()).access.secrets
@@ -36,8 +39,16 @@ class SecretService:
         project_of(request.name)
         await self._proposer.propose(DeleteSecret(request.name))
 
-    async def write_secret_key(self, request: api.WriteSecretKey, caller: Caller) -> None:
+    async def rotate_secret_key(self, request: api.RotateSecretKey, caller: Caller) -> str:
+        await self._context.read()
+        command = await self._context.secrets.reseal()
+        if not await self._proposer.propose(command):
+            raise Unavailable("a secret was changed during the rotation of the key; try again")
+        return command.key_id
+
+    async def write_secret_key(self, request: api.WriteSecretKey, caller: Caller) -> list[str]:
         await self._keys.store(request.key)
+        return list(self._keys.known)
 
     async def read_secret_key(self, request: api.ReadSecretKey, caller: Caller) -> bytes | None:
         return self._keys.known.get(request.id)

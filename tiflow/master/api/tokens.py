@@ -4,6 +4,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 import structlog
+from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -48,6 +49,7 @@ class TokenService:
         token = AccessToken(
             request.id, request.digest, request.name, request.role, projects, caller.name, 0, until_ms
         )
+        token = replace(token, authority=self._identity.authority_digest())
         return self._info(await self._proposer.propose(AddToken(token)))
 
     async def share_token(self, request: api.ShareToken, caller: Caller) -> None:
@@ -74,8 +76,8 @@ class TokenService:
         await self._revoke(RevokeCertificates(request.name, ids))
         if request.name in {master.name for master in await self._masters.ask_masters()}:
             raise InvalidArgument(
-                f"name = {request.name}: is a master, whose certificate cannot be revoked; replace the CA "
-                "(docs/certificates.md). Those of users and executors with this name are revoked"
+                f"name = {request.name}: is a master, whose certificate cannot be revoked; rotate the CA "
+                "(docs/runbooks.md). Those of users and executors with this name are revoked"
             )
         return self._context.state.access.revoked_names[request.name]
 
@@ -99,4 +101,4 @@ class TokenService:
         else:
             state = "valid"
         times = token.created_at_ms or None, token.expires_at_ms or None
-        return TokenInfo(token.id, token.name, token.role, token.projects, state, token.by, *times)
+        return TokenInfo(token.id, token.name, token.role, token.projects, state, token.by, *times, token.authority)

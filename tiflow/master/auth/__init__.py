@@ -1,7 +1,8 @@
 """Decides who calls a master, and records what each caller does. This code runs on every master.
 
 Before a master opens its ports, `identity` loads or creates its credentials and its first administrator's token. If
-`open-join` is set, `founding` first lets the masters of a new cluster agree on one CA.
+`open-join` is set, `founding` first lets the masters of a new cluster agree on one CA. While the
+master runs, `identity` follows changes of the CA's files, which is how the CA is rotated.
 
 A call then takes these steps:
 
@@ -15,5 +16,6 @@ A call then takes these steps:
    caller's projects. `redaction` removes the parts of a job that the caller may not see.
 6. `audit` queues a line for each write and each refusal, and `audit_files` writes the lines to disk.
 
-`secret_store` encrypts the secrets of jobs, with keys that `secret_keys` keeps outside the Raft log.
+`secret_store` encrypts the secrets of jobs, with keys that `secret_keys` keeps outside the Raft log. It also
+encrypts all secrets again when the key is rotated.
 """

@@ -5,7 +5,7 @@ import hmac
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from tiflow.errors import NotLeader, Throttled, Unauthenticated, Unavailable
+from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state import bitsets
@@ -139,15 +139,19 @@ class Authenticator:
                 yield
         except TimeoutError:
             self.check(principal)
+            if scope.expired():
+                raise OutcomeUnknown("a CA was retired, so the certificate must be verified again") from None
             raise
         finally:
             streams.discard(scope)
             if not streams:
                 del self._streams[principal]
 
-    def end_invalid(self) -> None:
+    def end_invalid(self, *, all_certificates: bool = False) -> None:
+        """End the streams whose proof is invalid. With `all_certificates`, also end those of all callers with a
+        certificate, who open them again if their CA is still trusted."""
         for principal, streams in self._streams.items():
-            if self._refusal(principal):
+            if self._refusal(principal) or (all_certificates and principal.proof == "certificate"):
                 for scope in streams:
                     if not scope.expired():
                         scope.reschedule(0)

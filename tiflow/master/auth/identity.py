@@ -19,7 +19,7 @@ from tiflow.security.principal import ADMIN, MASTER, Principal
 from tiflow.security.tls import Credentials, Tls
 
 if TYPE_CHECKING:
-    from tiflow.security.certificates import Authority
+    from tiflow.security.certificates import Authority, Paths
 
 ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
 #: validity of what a master signs for itself, enough for a clock that starts at 1970. Less would not be safer,
@@ -51,6 +51,7 @@ class MasterIdentity:
             _read(one.file, "security.tokens.file", one.name, one.role, one.projects) for one in security.tokens
         )
         self.admin = _load_admin_token(self._directory / ADMIN_TOKEN, self.authority_digest())
+        self._saved_stamp = self.tls and self.tls.stamp()  #: of the certificates that the files for clients match
 
     @property
     def auth(self) -> str:
@@ -60,6 +61,36 @@ class MasterIdentity:
     def authority_digest(self) -> str:
         """Return the fingerprint of the CA that new tokens carry; "" without TLS."""
         return self.tls.authority_digest() if self.tls else ""
+
+    @property
+    def signing_digest(self) -> bytes:
+        """The SHA-256 of the CAs that an executor gets with its certificate; b"" if it gets none."""
+        return self.authority.trusted_digest if self.authority else b""
+
+    def follow_authority(self) -> None:
+        """Start to use changed files of the CA. Raises FailedPrecondition and OSError, and then changes nothing."""
+        if self.tls is None:
+            return
+        if self.authority and (authority := self.authority.reloaded()) is not self.authority:
+            self._switch_to(authority, self.tls)
+        if (stamp := self.tls.stamp()) != self._saved_stamp:
+            self.admin = _load_admin_token(self._directory / ADMIN_TOKEN, self.authority_digest())
+            self._write_for_clients()
+            self._saved_stamp = stamp
+
+    def _switch_to(self, authority: "Authority", tls: Tls) -> None:
+        from tiflow.security.certificates import is_signed_by
+
+        if not is_signed_by(Path(tls.cert_path).read_bytes(), authority.trusted()):
+            raise FailedPrecondition(
+                f"{authority.path}: lacks the CA that this master uses, so it would cut off the other processes; "
+                "install the files that `tiflow cert rotate` prepares"
+            )
+        if not self._config.security.cert_path:
+            with tls.hold():
+                self._issue_own(authority)
+        self.authority = authority
+        log.info("authority_changed", fingerprint=authority.fingerprint)
 
     def signer(self) -> "Authority":
         """Return the CA that signs for executors. Raises FailedPrecondition if there is none."""
@@ -80,12 +111,15 @@ class MasterIdentity:
     def save_for_clients(self) -> None:
         """Put the token and the CA where the clients of this user look for them. Call it when the port is bound."""
         self.remove_for_clients()  # the files of another cluster
+        self._write_for_clients()
+
+    def _write_for_clients(self) -> None:
         if self.is_insecure:
             return
         with suppress(OSError):  # the user of a service may have no home directory
             for address in self._own_addresses():
                 if self.tls:
-                    write_file(Path(tokens.saved_ca_path(address)), Path(self.tls.ca_path).read_bytes())
+                    write_file(Path(tokens.saved_ca_path(address)), self.tls.trusted_pem())
                 write_file(tokens.saved_token_path(address), (self._directory / ADMIN_TOKEN).read_bytes())
 
     def remove_for_clients(self) -> None:
@@ -100,11 +134,10 @@ class MasterIdentity:
         return {f"127.0.0.1:{port}" if is_wildcard(host) else self._config.addr, self._config.advertise_addr}
 
     def _load_tls(self) -> Tls | None:
-        config, security = self._config, self._config.security
+        security = self._config.security
         if security.insecure:
             return None
-        hosts = [parse_address(one, "addr")[0] for one in (config.addr, config.http_addr) if one]
-        if not (security.ca_path or security.opens_join) and all(map(is_loopback, hosts)):
+        if not (security.ca_path or security.opens_join) and all(map(is_loopback, self._listening_hosts())):
             return None
         from tiflow.security.certificates import Authority, create_authority
 
@@ -120,10 +153,17 @@ class MasterIdentity:
         self.authority = Authority(
             Path(security.ca_path or own / "ca.pem"), Path(security.ca_key_path or own / "ca-key.pem")
         )
-        hosts = [self._host, "localhost", "127.0.0.1", *config.http.allowed_hosts, *hosts]
+        return Tls.given(*self._issue_own(self.authority), security.cert_allowed_cn)
+
+    def _issue_own(self, authority: "Authority") -> "Paths":
+        """Create a new key and its certificate. Anyone who has stolen the key of a CA may have the old key, too."""
+        config = self._config
+        hosts = [self._host, "localhost", "127.0.0.1", *config.http.allowed_hosts, *self._listening_hosts()]
         hosts = [host.rstrip(".") for host in hosts if not is_wildcard(host)]
-        paths = self.authority.issue(own, MASTER, Principal(MASTER, config.name), hosts, DAYS)
-        return Tls.given(*paths, security.cert_allowed_cn)
+        return authority.issue(self._directory / OWN_TLS, MASTER, Principal(MASTER, config.name), hosts, DAYS)
+
+    def _listening_hosts(self) -> list[str]:
+        return [parse_address(one, "addr")[0] for one in (self._config.addr, self._config.http_addr) if one]
 
 
 def _load_admin_token(path: Path, authority: str) -> AccessToken:

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import structlog
 
-from tiflow.errors import TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.files import write_file
@@ -31,22 +31,47 @@ class SecretKeys:
         self._channels = channels
         self.known = self._load()  #: by id
 
-    async def shared(self) -> tuple[str, bytes]:
-        """Return the id of a key, and the key. The first call in a cluster draws it. Raises Unavailable."""
-        key = self.known[min(self.known)] if self.known else os.urandom(KEY_BYTES)
+    async def shared(self, used: Collection[str], retired: Collection[str]) -> tuple[str, bytes]:
+        """Return the id of a key, and the key. A key that secrets already use is preferred, because the operator has
+        a copy of it. The first call in a cluster draws the key. Raises Unavailable."""
+        usable = self.known.keys() & used or self.known.keys() - retired
+        key = self.known[min(usable)] if usable else os.urandom(KEY_BYTES)
         await self.store(key)
         stored = await asyncio.gather(*(self._send(peer, key) for peer in self._peers))
-        if 2 * sum(stored) < len(self._peers):
+        if 2 * sum(map(bool, stored)) < len(self._peers):
             raise Unavailable("the key of the secrets cannot be stored on a majority of the masters; try again")
         return _id(key), key
 
-    async def _send(self, peer: str, key: bytes) -> bool:
-        """Return whether the peer has stored the key."""
+    async def draw(self) -> tuple[str, set[str]]:
+        """Store a new key on all masters. Return its id, and the ids of all other keys that any master has.
+
+        Raises FailedPrecondition if another master does not store the key, and Unavailable if this one cannot."""
+        key = os.urandom(KEY_BYTES)
+        await self.store(key)
+        stored = await asyncio.gather(*(self._send(peer, key) for peer in self._peers))
+        if missing := [peer for peer, ids in zip(self._peers, stored, strict=True) if not ids]:
+            raise FailedPrecondition(
+                f"the new key cannot be stored on {', '.join(missing)}, so the secrets keep their key; check that "
+                "each master runs and can write to its data directory, and try again"
+            )
+        return _id(key), set(self.known).union(*stored) - {_id(key)}
+
+    async def delete(self, ids: Collection[str]) -> None:
+        """Delete keys. A key whose file cannot be removed stays known, so that the operator learns of it."""
+        for id in self.known.keys() & ids:
+            try:
+                await asyncio.to_thread((self._directory / id).unlink, missing_ok=True)
+            except OSError as error:
+                log.error("secret_key_not_deleted", throttle="secret_key", reason=str(error))
+            else:
+                self.known.pop(id, None)
+
+    async def _send(self, peer: str, key: bytes) -> tuple[str, ...]:
+        """Return the ids of the peer's keys; none if it has not stored this key."""
         try:
-            await self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S)
+            return await self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S)
         except (grpc.RpcError, TiflowError):
-            return False
-        return True
+            return ()
 
     async def store(self, key: bytes) -> None:
         """Raises Unavailable."""

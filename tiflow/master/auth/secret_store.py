@@ -3,15 +3,17 @@
 import asyncio
 import os
 
+from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.replica.replica import Replica
-from tiflow.sched.apply.access import secrets_of
+from tiflow.sched.apply.access import secrets_digest, secrets_of
+from tiflow.sched.state.commands import ResealSecrets
 from tiflow.sched.state.model import Job, Secret
 from tiflow.security.principal import Caller
 
 NONCE_BYTES = 12  #: random; see NIST SP 800-38D, 8.2.2
-FETCH_S = 1.0  #: interval at which a master looks for keys that it lacks
+FETCH_S = 1.0  #: interval at which a master looks for keys that it lacks, and deletes retired keys
 
 
 class SecretStore:
@@ -25,12 +27,26 @@ class SecretStore:
 
     async def seal(self, name: str, value: str, by: str) -> Secret:
         """Encrypt a value. Raises Unavailable if a majority of the masters cannot store the key."""
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+        key_id, key = await self.keys.shared(self._used_keys(), self._replica.state.access.retired_keys)
+        return Secret(name, key_id, _seal(key, name, value), by)
 
-        key_id, key = await self.keys.shared()
-        nonce = os.urandom(NONCE_BYTES)
-        sealed = nonce + AESGCM(key).encrypt(nonce, value.encode(), name.encode())
-        return Secret(name, key_id, sealed, by)
+    async def reseal(self) -> ResealSecrets:
+        """Store a new key on all masters, and return the command that switches all secrets to it.
+
+        Nothing depends on the new key until that one command is applied, so an interrupted rotation only leaves an
+        unused key, which the next rotation retires. Raises FailedPrecondition and Unavailable."""
+        key_id, other_keys = await self.keys.draw()
+        access, key = self._replica.state.access, self.keys.known.get(key_id)
+        if key is None:
+            raise Unavailable("another rotation of the key has just ended; try again")
+        if lost := [one.name for one in access.secrets.values() if one.key_id not in self.key_ids]:
+            raise FailedPrecondition(
+                f"secret {lost[0]}: no master has its key, so it cannot be encrypted again; store or delete each "
+                "secret that `tiflow secret list` shows with `key lost`"
+            )
+        sealed = {name: _seal(key, name, self._open(secret)) for name, secret in access.secrets.items()}
+        retired = (other_keys | self._used_keys()) - {key_id}
+        return ResealSecrets(key_id, sealed, secrets_digest(access), tuple(sorted(retired)))
 
     def reveal(self, job: Job, sources: dict[str, str], executor: Caller) -> dict[str, str]:
         """Return the values of a job's stored secrets by variable, if none is `missing_secret`. Raises Rejected."""
@@ -42,12 +58,16 @@ class SecretStore:
         return {variable: values[source] for variable, source in sources.items() if source in values}
 
     async def fetch_keys(self) -> None:
-        await self.keys.fetch({one.key_id for one in self._replica.state.access.secrets.values()})
+        await self.keys.fetch(self._used_keys())
 
     async def run(self) -> None:
         while True:
             await self.fetch_keys()
+            await self.keys.delete(self._replica.state.access.retired_keys)
             await asyncio.sleep(FETCH_S)
+
+    def _used_keys(self) -> set[str]:
+        return {one.key_id for one in self._replica.state.access.secrets.values()}
 
     def _open(self, secret: Secret) -> str:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -55,3 +75,10 @@ class SecretStore:
         key = self.keys.known[secret.key_id]
         nonce, data = secret.sealed[:NONCE_BYTES], secret.sealed[NONCE_BYTES:]
         return AESGCM(key).decrypt(nonce, data, secret.name.encode()).decode()
+
+
+def _seal(key: bytes, name: str, value: str) -> bytes:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    nonce = os.urandom(NONCE_BYTES)
+    return nonce + AESGCM(key).encrypt(nonce, value.encode(), name.encode())

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
 from tiflow.framework.port import DRAINED, PAUSED, UPDATED
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.task_times import is_small
@@ -45,15 +46,18 @@ log = structlog.get_logger()
 class Dispatcher:
     """Sends messages about tasks to the executors during one term."""
 
-    def __init__(self, term: Term, faults: JobFaults, secrets: SecretStore, traces: Traces | None) -> None:
+    def __init__(
+        self, term: Term, faults: JobFaults, identity: MasterIdentity, secrets: SecretStore, traces: Traces | None
+    ) -> None:
         self.keys = secrets.key_ids  #: see `missing_secret`
+        self._identity = identity
         self._secrets = secrets
         self._traces = traces
         self._term = term
         self._machine = machine = term.machine
         self._sessions = term.sessions
         self._faults = faults
-        self._sent_revocation = machine.state.access.revoked_revision
+        self._sent_access = self.access()
         self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
         self._executors_of: dict[int, set[str]] = {}  #: by uid of an unfinished job: executors that got its tasks
         self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
@@ -90,13 +94,14 @@ class Dispatcher:
             session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term.number, assignments=part)))
 
     def access(self) -> pb.Access:
-        return pb.Access(revoked_revision=self._machine.state.access.revoked_revision)
+        revision = self._machine.state.access.revoked_revision
+        return pb.Access(revoked_revision=revision, authorities=self._identity.signing_digest)
 
     def send_access(self) -> None:
-        """Tell executors of a revocation, which ends their tickets."""
-        revision = self._machine.state.access.revoked_revision
-        if revision != self._sent_revocation:
-            self._sent_revocation = revision
+        """Tell executors of a revocation, which ends their tickets, and of a change of the CA."""
+        access = self.access()
+        if access != self._sent_access:
+            self._sent_access = access
             self._term.spawn(self._send_access())
 
     async def _send_access(self) -> None:

@@ -13,6 +13,7 @@ from tiflow.errors import (
     TiflowError,
 )
 from tiflow.master.archive.archive import Archive
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.leader.blocked_tasks import Waits
@@ -53,6 +54,7 @@ class Leader:
         number: int,
         replica: Replica,
         archive: Archive,
+        identity: MasterIdentity,
         secrets: SecretStore,
         comparison: Comparison,
         traces: Traces | None,
@@ -77,7 +79,7 @@ class Leader:
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
         # from the state to the executors
-        self.dispatcher = Dispatcher(term, faults, secrets, traces)
+        self.dispatcher = Dispatcher(term, faults, identity, secrets, traces)
         self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
         self.rebalancing = Rebalancing(replica.machine, replica.proposer, self.placer, self.dispatcher)
         self._loop = SchedulingLoop(

@@ -23,6 +23,16 @@ async def watch_callers(context: Context, requests: RequestRouter) -> None:
         requests.limits.forget_idle()
 
 
+async def end_old_connections(context: Context) -> None:
+    """Let all callers show their certificates again whenever a CA is retired. Runs until it is canceled."""
+    if context.identity.tls is None:
+        return
+    async for _ in context.identity.tls.retirements():
+        log.info("authority_retired")
+        context.authenticator.end_invalid(all_certificates=True)
+        await context.raft.reconnect()
+
+
 async def keep_files(context: Context, requests: RequestRouter) -> None:
     """Keep the files of this master and the replicated state in agreement. Runs until it is canceled."""
     identity = context.identity
@@ -31,8 +41,12 @@ async def keep_files(context: Context, requests: RequestRouter) -> None:
         try:
             if token.revoked_at_ms:
                 await asyncio.to_thread(identity.renew_admin_token)
+            if identity.tls:
+                await asyncio.to_thread(identity.follow_authority)
         except OSError as error:
             log.error("access_file_not_written", throttle="access", reason=str(error))
+        except TiflowError as error:
+            log.error("authority_not_changed", throttle="authority", reason=str(error))
         is_shared = token is not identity.admin or identity.is_insecure
         if not is_shared and context.state.revision > 0:  # the first command of a cluster sets its format
             with suppress(TiflowError):

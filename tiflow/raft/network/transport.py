@@ -146,6 +146,13 @@ class PeerTransport(HeldTransport):
             if link.session is not None:
                 link.session.end()
 
+    async def reconnect(self) -> None:
+        """End each stream, so that a new one is opened. One at a time, so that a leader keeps its majority."""
+        for link in self._links.values():
+            if link.session is not None:
+                link.session.end()
+                await asyncio.sleep(2 * RECONNECT_MAX_S)
+
     async def close(self) -> None:
         self.end_sessions()
         await self._tasks.close()

@@ -1,5 +1,6 @@
 """Handlers for tokens, joining and secrets. Each replaces `State.access`, so that readers notice a change."""
 
+import hashlib
 from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
@@ -12,12 +13,14 @@ from tiflow.sched.state.commands import (
     DeleteSecret,
     OpenJoining,
     PutSecret,
+    ResealSecrets,
     RevokeCertificates,
     RevokeToken,
     UseToken,
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
+    Access,
     AccessToken,
     Group,
     Job,
@@ -103,7 +106,9 @@ def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
     draft.access = replace(access, open_join=replace(window, executors=(*window.executors, executor)))
 
 
-def put_secret(draft: Draft, command: PutSecret) -> Secret:
+def put_secret(draft: Draft, command: PutSecret) -> Secret | None:
+    if command.secret.key_id in draft.access.retired_keys:
+        return None
     limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
     secrets = draft.access.secrets | {secret.name: secret}
     if (
@@ -124,6 +129,25 @@ def delete_secret(draft: Draft, command: DeleteSecret) -> None:
         raise NotFound(f"secret {command.name} not found; `tiflow secret list` lists the secrets")
     others = {name: one for name, one in draft.access.secrets.items() if name != command.name}
     draft.access = replace(draft.access, secrets=others)
+
+
+def reseal_secrets(draft: Draft, command: ResealSecrets) -> bool:
+    """Return whether the secrets were replaced."""
+    access = draft.access
+    if command.replaces != secrets_digest(access) or command.key_id in access.retired_keys:
+        return False
+    secrets = {
+        name: replace(secret, key_id=command.key_id, sealed=command.sealed[name])
+        for name, secret in access.secrets.items()
+    }
+    retired = tuple(dict.fromkeys((*command.retired_keys, *access.retired_keys)))
+    draft.access = replace(access, secrets=secrets, retired_keys=retired[: draft.state.limits.secrets_max])
+    return True
+
+
+def secrets_digest(access: Access) -> bytes:
+    """Return a value that changes whenever a secret is stored or deleted, because each has a random nonce."""
+    return hashlib.sha256(b"".join(access.secrets[name].sealed for name in sorted(access.secrets))).digest()
 
 
 def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secret]:

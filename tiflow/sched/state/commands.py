@@ -532,7 +532,7 @@ class RevokeCertificates(Record, frozen=True, tag=50):
 
 
 class PutSecret(Record, frozen=True, tag=52):
-    """Create or replace a secret. Idempotent, apart from the time of the change."""
+    """Create or replace a secret. Idempotent, apart from the time of the change. Ignored if its key is retired."""
 
     secret: Secret
 
@@ -541,6 +541,16 @@ class DeleteSecret(Record, frozen=True, tag=53):
     """Delete a secret. A repetition is rejected."""
 
     name: str
+
+
+class ResealSecrets(Record, frozen=True, tag=78):
+    """Replace all secrets by the same values under a new key, and retire the other keys. Ignored if a secret has
+    changed since the leader has read it, or if another rotation has retired the new key."""
+
+    key_id: str
+    sealed: dict[str, bytes]  #: by the name of the secret
+    replaces: bytes  #: `secrets_digest` of the secrets that the leader has read
+    retired_keys: tuple[str, ...]
 
 
 class OpenJoining(Record, frozen=True, tag=59):
@@ -621,6 +631,7 @@ AnyCommand: TypeAlias = (
     | AdmitExecutor
     | PutSecret
     | DeleteSecret
+    | ResealSecrets
     | CancelJob
     | DeleteJob
     | RegisterExecutor

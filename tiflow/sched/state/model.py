@@ -398,6 +398,7 @@ class AccessToken(Record, frozen=True):
     revoked_at_ms: Millis = 0
     used_by: bytes = b""  #: digest of the key of the executor that has joined with it
     is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+    authority: str = ""  #: fingerprint of the CA, with which the text of the token ends; "": none, or unknown
 
 
 class Secret(Record, frozen=True):
@@ -444,6 +445,7 @@ class Access(Record, frozen=True):
     revoked_revision: int = 0  #: of the last command that took rights away
     secrets: dict[str, Secret] = {}  #: by name
     open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
+    retired_keys: tuple[str, ...] = ()  #: ids of keys that no secret may use again; each master deletes them
 
     def token(self, id: str) -> AccessToken | None:
         return next((one for one in self.tokens if one.id == id), None)
