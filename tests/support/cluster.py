@@ -597,7 +597,8 @@ class Cluster:
 
     def _ask(self, name: str, request: api.Request[Any]) -> Any:
         """Send a request to a master. Return the future of the encoded answer."""
-        if name not in self._channels:
+        key = f"{name} {self.tls and self.tls.stamp()}"  # a channel keeps the certificates with which it was opened
+        if key not in self._channels:
             options = [
                 ("grpc.enable_http_proxy", 0),
                 # reconnect quickly to a restarted master
@@ -606,8 +607,8 @@ class Cluster:
                 ("grpc.max_reconnect_backoff_ms", 200),
                 ("grpc.dns_min_time_between_resolutions_ms", 100),
             ]
-            self._channels[name] = open_channel(self.addresses[name], self.tls, options)
-        call = self._channels[name].unary_unary(api.path(type(request)))
+            self._channels[key] = open_channel(self.addresses[name], self.tls, options)
+        call = self._channels[key].unary_unary(api.path(type(request)))
         return call.future(
             api.encode(request), timeout=ASK_S * SLOWDOWN, metadata=() if self.tls else self.metadata(name)
         )

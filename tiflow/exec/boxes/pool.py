@@ -196,7 +196,8 @@ class Boxes:
             await asyncio.sleep(PUBLISH_S)
 
     def has_current_ca(self) -> bool:
-        """Whether tasks trust the same CAs as the executor."""
+        """Whether tasks trust the same CAs as the executor. They do not if their copy cannot be written."""
+        self._publish_ca()
         return self._tls is None or self._ca == self._tls.trusted_pem()
 
     def _publish_ca(self) -> dict[str, str]:
