@@ -8,14 +8,17 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tiflow.cli.output import echo
 from tiflow.errors import FailedPrecondition
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.security.certificates import Authority, create_authority
 from tiflow.security.tls import fingerprints
 from tiflow.spec.diagnosis import HostInfo
+
+if TYPE_CHECKING:  # tiflow-client has no `cryptography`, and can still rotate the key of the secrets
+    from tiflow.security.certificates import Authority
 
 POLL_S = 1.0
 SHOWN_MAX = 20
@@ -32,6 +35,8 @@ class Rotation:
 
     def begin_authority(self, directory: Path, old_directory: Path) -> str:
         """Prepare the files of the new CA, wait until all processes use it, and return its fingerprint."""
+        from tiflow.security.certificates import Authority, create_authority
+
         old = Authority.in_directory(old_directory)
         if not (directory / "ca.pem").exists():
             create_authority(directory, DAYS)
@@ -50,6 +55,8 @@ class Rotation:
 
     def finish_authority(self, directory: Path) -> str:
         """Remove the old CA from the files, wait until no process trusts it, and return the new fingerprint."""
+        from tiflow.security.certificates import Authority
+
         new = Authority.in_directory(directory)
         if lagging := [*self._without_certificate(new), *self._locked_out(new)]:
             raise FailedPrecondition(
@@ -78,7 +85,7 @@ class Rotation:
         self._wait(lambda: self._lagging(self._master_hosts(), problem))
         return key_id
 
-    def _without_certificate(self, new: Authority) -> list[str]:
+    def _without_certificate(self, new: "Authority") -> list[str]:
         def problem(host: HostInfo) -> str:
             if new.fingerprint not in host.trusted:
                 return "lacks the new ca.pem"
@@ -86,7 +93,7 @@ class Rotation:
 
         return self._lagging(self._all_hosts(), problem)
 
-    def _locked_out(self, new: Authority) -> Iterator[str]:
+    def _locked_out(self, new: "Authority") -> Iterator[str]:
         """Yield the clients that would not recognize the masters without the old CA, as far as they are known."""
         tls = self._masters.tls
         if tls is not None and new.fingerprint not in tls.trusted():
