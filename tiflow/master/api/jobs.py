@@ -29,7 +29,7 @@ from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
-from tiflow.sched.apply.jobs import Submitted, id_is_taken, new_groups, runs_again
+from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, new_groups, runs_again
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
@@ -46,7 +46,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
 from tiflow.security.principal import Caller
-from tiflow.spec.follow_ups import all_groups
+from tiflow.spec import names
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import StepPage
 from tiflow.spec.views import (
@@ -140,7 +140,6 @@ class JobService:
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
             leader.pool_leases.begin(job)
-            leader.blobs.note_job(job.uid, job.spec.project, all_groups(job.spec))
         spec = command.spec
         if self._context.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
@@ -177,7 +176,9 @@ class JobService:
             explanations=tuple(explanations),
             members=tuple(members),
             data_bytes=data_bytes(job, groups),
-            spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
+            spec=shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
+            if request.with_spec
+            else None,
             follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
             parent=await self._parent_id(job),
         )
@@ -250,22 +251,22 @@ class JobService:
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         return await self._order(CancelJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         return await self._order(PauseJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid, caller)
-        job = (await self._context.find(await self._context.read(), request.id, uid))[1]
+        uid = await self._uid(request.id, request.uid)
+        state, job = await self._context.find(await self._context.read(), request.id, uid)
         if job.retry_token != request.token:
-            self._context.leader.blobs.check_stored(job)
+            self._context.leader.blobs.check_stored(job, state.steps.of(job.uid).blobs.values())
             if job.spec.durable and job.ended_at_ms and not job.parent:
                 await self._unarchive_with_children(job)
         return await self.run_again(
@@ -284,11 +285,16 @@ class JobService:
             for step in children:
                 with suppress(FailedPrecondition):  # the child has expired, so it begins again
                     await archive.unarchive(step.child_id, step.child_uid)
+                child = self._context.state.job_of(step.child_uid)
+                if child is not None and child.closed:
+                    self._context.leader.blobs.check_stored(
+                        child, self._context.state.steps.of(child.uid).blobs.values()
+                    )
                 uids.append(step.child_uid)
 
-    async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
-        """Return the uid to which a command is limited; 0: none. Raises NotFound and PermissionDenied for `uid`."""
-        return (await self._context.find(await self._context.read(), job_id, uid))[1].uid if uid else caller.job_uid
+    async def _uid(self, job_id: str, uid: int) -> int:
+        """Return the uid to which a command is limited; 0: none. Raises NotFound for `uid`."""
+        return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
 
     async def run_again(self, command: RetryTasks) -> JobInfo:
         """Apply the command, and return the job."""
@@ -321,7 +327,7 @@ class JobService:
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete one job, wherever it is. An older job with the same id, which has expired, stays."""
-        uid = await self._uid(request.id, request.uid, caller)
+        uid = await self._uid(request.id, request.uid)
         leader, archive = self._context.leader, self._context.archive
         assert archive is not None, "a leader has an archive"
         revision = self._context.state.revision
@@ -342,12 +348,23 @@ class JobService:
             raise job_not_found(request.id)
         await self.delete_job(request, caller)  # it was unarchived in the meantime
 
-    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> JobInfo:
+    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> bool:
         others_from = -1 if request.others_from is None else request.others_from
         command = RerunLost(request.uid, request.row, request.index, request.missing, others_from)
-        if not runs_again(self._context.state, command):
+        if request.is_retry:
+            command = replace(command, is_retry=True, by=caller.name)
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if may_rerun(job, command) and not runs_again(state, command):
             await self.change(command, request.id)
-        return job_info(*await self._context.find(self._context.state, request.id, request.uid))
+            state, job = await self._context.find(self._context.state, request.id, request.uid)
+        if job.spec.open and job.closed:
+            raise FailedPrecondition(f"job {job.id} runs no more tasks; submit it again")
+        if job.closed:
+            raise FailedPrecondition(
+                f"job {job.id} was stopped early ({job.failure or 'it was canceled'}); continue it with "
+                f"`tiflow job retry {job.id}` and read its results again, or submit it again"
+            )
+        return runs_again(state, command)
 
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
         return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
@@ -355,7 +372,7 @@ class JobService:
     # ---- durable jobs
 
     async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
-        leader, uid = self._context.leader, request.uid or caller.job_uid
+        leader, uid = self._context.leader, request.uid
         try:
             await self._proposer.propose(SendSignal(request.id, uid, request.token, request.name, request.data))
         except NotFound:
@@ -380,7 +397,6 @@ class JobService:
 
     async def start_job(self, request: api.StartJob, caller: Caller) -> JobInfo:
         spec = find_schedule(await self._context.read(), request.name).spec
-        caller.principal.check_sees(spec.project, f"schedule {request.name}")  # it may be another one by now
         if not spec.durable:
             raise FailedPrecondition(
                 f"{request.name} is not a function of @tiflow.job; use `tiflow schedule trigger`"

@@ -41,7 +41,7 @@ from tiflow.spec.model import (
     Millis,
 )
 from tiflow.spec.record import Record, share_defaults
-from tiflow.spec.rules import Between, Id, Length, OneOf
+from tiflow.spec.rules import Between, Id, InProject, Length, OneOf
 from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
@@ -177,7 +177,8 @@ class TaskEvents(Record, frozen=True, tag=7):
 class RerunLost(Record, frozen=True, tag=8):
     """Handle the loss of a result whose executor is gone: the task runs again, or it fails together with its job,
     depending on `on_lost_result` of the job. Idempotent by `row`, the number of the result row. Ignored while that
-    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there."""
+    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there.
+    Ignored for a job that has ended, unless it `is_retry`."""
 
     uid: int
     row: int
@@ -186,6 +187,8 @@ class RerunLost(Record, frozen=True, tag=8):
     others_from: int = -1  #: first row of other results of that executor whose tasks run again, too; -1: none
     #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
     files_stop: int = 0
+    is_retry: bool = False  #: whether a user has asked for the task to run again, and has not merely read its result
+    by: str = ""
 
 
 class PauseJob(Record, frozen=True, tag=9):
@@ -248,7 +251,7 @@ class PutSchedule(Record, frozen=True, tag=15):
     """Create a schedule. Idempotent by `token`, which the client draws once per schedule: the same token returns the
     same schedule, and another token is rejected while the schedule exists."""
 
-    name: Annotated[Id, Length(1, SCHEDULE_NAME_CHARS_MAX)]
+    name: Annotated[str, InProject(SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
     cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a durable job: it never fires
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
