@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 
 from tests.support.replica import lone_replica
 from tiflow.config.master import MasterConfig
-from tiflow.errors import NoSpace, Unavailable
+from tiflow.errors import FailedPrecondition, NoSpace, Unavailable
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.blobs import Use
-from tiflow.sched.state.model import History
+from tiflow.sched.state.model import History, Job
 from tiflow.spec.blobs import Key, Orders, Part
-from tiflow.spec.model import Blob
+from tiflow.spec.model import Blob, JobSpec
 from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder
 from tiflow.store.local import DamagedBlob, Store
@@ -228,6 +228,16 @@ async def test_a_full_disk_gives_up_only_spare_blobs(tmp_path: Path, use: Use | 
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
     with pytest.raises(NoSpace, match="master m has no room for 20 B: its disk lacks 15 B"):
         await world.put(b"y" * 20)
+
+
+async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path):
+    world, job = World(tmp_path), Job("order", 1, JobSpec("order", (), project="p"), "token", 0)
+    world.replicator._began_s = -math.inf
+    kept = await world.put(b"kept")
+
+    world.replicator.check_stored(job, [kept.blob])
+    with pytest.raises(FailedPrecondition, match="4 B of the data of job order"):
+        world.replicator.check_stored(job, [kept.blob, key_of(b"gone").blob])
 
 
 async def test_a_write_with_a_wrong_size_leaves_the_real_blob_alone(tmp_path: Path):
