@@ -24,7 +24,7 @@ def idle_runner() -> Any:
     return SimpleNamespace(
         members=SimpleNamespace(resend_all=lambda: None, has_unsent=False, on_report=None),
         workers=SimpleNamespace(step_calls=StepCalls()),
-        preparer=SimpleNamespace(activities=dict),
+        preparer=SimpleNamespace(activities=dict, blobs=Mock()),
         perform=lambda _: None,
         on_change=None,
         stuck="",
