@@ -125,7 +125,7 @@ class Throttled(Unavailable):
 
 
 class NoSpace(Unavailable):
-    """The leader's disk is nearly full, so it accepts no new work until space is free again."""
+    """A disk is nearly full, or a project has no room for a checkpoint. The request succeeds once there is room."""
 
 
 class OutcomeUnknown(TiflowError):

@@ -43,6 +43,11 @@ def project() -> None:
     metavar="SIZE",
     help="Maximum size of its large values, items and files, such as 100GiB. 0: data.quota of the masters.",
 )
+@click.option(
+    "--memory-max",
+    metavar="SIZE",
+    help="Maximum memory of its jobs, results and steps in the masters, such as 1GiB. 0: the default.",
+)
 def set_(
     name: str,
     slots: int | None,
@@ -50,19 +55,23 @@ def set_(
     jobs: int | None,
     weight: int | None,
     data_max: str | None,
+    memory_max: str | None,
 ) -> None:
     """Create or change a project. Options that are not given keep their values.
 
-    Jobs that would exceed --tasks, --jobs or --data-max are refused. Projects that compete for slots at the same
-    priority get them in proportion to their weights.
+    New jobs that would exceed a quota are refused, and running jobs wait for room. Projects that compete for slots at
+    the same priority get them in proportion to their weights.
 
     \b
     Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
     """
     from tiflow.base.values import parse_bytes
 
-    size_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
-    info = connect().projects.set(name, slots=slots, tasks=tasks, jobs=jobs, weight=weight, data_max=size_bytes)
+    data_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
+    memory_bytes = None if memory_max is None else parse_bytes(memory_max, "--memory-max", minimum=0)
+    info = connect().projects.set(
+        name, slots=slots, tasks=tasks, jobs=jobs, weight=weight, data_max=data_bytes, memory_max=memory_bytes
+    )
     _show([info], info)
 
 
@@ -121,6 +130,8 @@ def _show(projects: "list[ProjectInfo]", value: object) -> None:
             "MAX WAITING",
             "JOBS",
             "MAX JOBS",
+            "MEMORY",
+            "MAX MEMORY",
             "DATA",
             "MAX DATA",
         ),
@@ -134,8 +145,10 @@ def _show(projects: "list[ProjectInfo]", value: object) -> None:
                 one.tasks_max or "-",
                 one.jobs,
                 one.jobs_max or "-",
+                known_size(one.memory_bytes),
+                known_size(one.memory_quota_bytes),
                 known_size(one.data_bytes),
-                known_size(one.data_quota_bytes or one.data_bytes_max or None),
+                known_size(one.data_quota_bytes),
             )
             for one in projects
         ],

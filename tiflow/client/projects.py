@@ -28,6 +28,7 @@ class Projects:
         jobs: int | None = None,
         weight: int | None = None,
         data_max: int | str | None = None,
+        memory_max: int | str | None = None,
     ) -> ProjectInfo:
         """Create or change a project. Arguments that are None do not change.
 
@@ -39,16 +40,22 @@ class Projects:
             weight: Share of the slots relative to other projects, between 1 and 1000.
             data_max: Quota of large values, items and files, in bytes or as a text such as ``"100GiB"``. Data that
                 would exceed it is refused. 0 means ``data.quota`` of the masters.
+            memory_max: Quota of the masters' memory for its jobs, results, steps, schedules and secrets, like
+                `data_max`. New jobs are refused near it, and running jobs wait at it. 0 means the default.
 
         Raises:
             InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
         """
         for key, value in (("slots", slots), ("tasks", tasks), ("jobs", jobs), ("weight", weight)):
             check_type(key, value, int | None)
-        check_type("data_max", data_max, int | str | None)
-        size_bytes = None if data_max is None else parse_bytes(str(data_max), "data_max", minimum=0)
         request = api.SetProject(
-            name=name, slots_max=slots, tasks_max=tasks, jobs_max=jobs, weight=weight, data_bytes_max=size_bytes
+            name=name,
+            slots_max=slots,
+            tasks_max=tasks,
+            jobs_max=jobs,
+            weight=weight,
+            data_bytes_max=_bytes("data_max", data_max),
+            memory_bytes_max=_bytes("memory_max", memory_max),
         )
         return self._masters.call(request)
 
@@ -70,3 +77,8 @@ class Projects:
             FailedPrecondition: Jobs of the project have not ended.
         """
         self._masters.call(api.DeleteProject(name=name), done_if=NotFound)
+
+
+def _bytes(key: str, size: int | str | None) -> int | None:
+    check_type(key, size, int | str | None)
+    return None if size is None else parse_bytes(str(size), key, minimum=0)

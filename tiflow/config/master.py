@@ -65,7 +65,8 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     url: str = ""  #: SQLAlchemy URL of a database that mirrors all jobs and their checkpoints; "": none
     #: how long finished jobs stay in memory; after that, they are archived
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
-    active_results_bytes_max: int = 2 << 30  #: see `master.leader.result_limit`; 0: unlimited
+    #: of the records of all projects in each master; see `sched.state.quota`
+    memory_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("4GiB")
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
 
@@ -83,7 +84,7 @@ class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
     """The data that clients send with their jobs: large values, lists of items, files and code."""
 
     #: of each project, without counting copies
-    quota: Annotated[Size, Between("1B", "1024TiB")] = Size("32GiB")
+    quota: Annotated[Size, Between("1B", "1024TiB")] = Size("8GiB")
     #: time after which the data of a client that no longer responds is removed
     lease: Annotated[Duration, Between("1s", "24h")] = Duration("30s")
     #: how long the data of an archived job is kept, as far as there is room
@@ -232,8 +233,6 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         raise InvalidArgument(
             f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
         )
-    if (most := config.metadata.active_results_bytes_max) < 0:
-        raise InvalidArgument(f"{where('metadata.active-results-bytes-max')} = {most}: must be 0 (unlimited) or more")
     if config.backup.keep < 1:
         raise InvalidArgument(f"{where('backup.keep')} = {config.backup.keep}: must be at least 1")
     if "://" in config.backup.to:

@@ -39,8 +39,8 @@ class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     ca_key_path: str = ""  #: private key of the CA, with which a master signs for itself and for executors
     tokens: tuple[TokenConfig, ...] = ()
-    #: part of the room for jobs, specs and schedules that callers who are limited to projects can fill in each
-    project_share: float = 0.5
+    #: part of `metadata.memory-max` that is the quota of a project without one of its own, except `default`
+    project_share: float = 0.125
     #: validity of the certificates of executors that have joined with a token
     executor_cert_ttl: Annotated[Duration, Between("1s", "366d")] = Duration("24h")
 

@@ -136,7 +136,7 @@ class StartJob(Request[JobInfo], frozen=True):
 
 
 class SendSignal(Request[None], frozen=True):
-    right = Right(SUBMITTER, adds=True, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     name: Text
     data: bytes  #: as `calls.encode` returns it
@@ -212,7 +212,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id")
+    right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     group: Text = ""  #: only tasks of this group; "": all groups
@@ -223,7 +223,7 @@ class RetryJob(Request[JobInfo], frozen=True):
 class RestartJob(Request[JobInfo], frozen=True):
     """Start new attempts of the members of a framework job, which continue from their checkpoints."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id")
+    right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     member: Text = ""  #: `master` or the name of a worker; "": all members
@@ -251,7 +251,7 @@ class PostToMember(Request[MemberReply], frozen=True):
 class UpdateJob(Request[JobChange], frozen=True):
     """Change the description of the framework job `spec.id`."""
 
-    right = Right(SUBMITTER, adds=True, job="spec.id", spec="spec")
+    right = Right(SUBMITTER, job="spec.id", spec="spec")
     spec: JobSpec
 
 
@@ -336,7 +336,7 @@ class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
 class RerunLost(Request[JobInfo], frozen=True):
     """Run a task again because its result was lost with its executor."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     uid: Count
     row: Count
@@ -378,7 +378,7 @@ class GetJobStory(Request[JobStory], frozen=True):
 
 
 class AddGroup(Request[PoolInfo], frozen=True):
-    right = Right(SUBMITTER, repeats=True, adds=True, uid="uid")
+    right = Right(SUBMITTER, repeats=True, uid="uid")
     uid: Count  #: uid of the job
     number: Count  #: consecutive number of the added group, from 1 on
     group: GroupSpec
@@ -446,9 +446,7 @@ class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 #: an executor may use checkpoints, as it may call FindMember, only for an attempt that is placed on it now
-_CHECKPOINTS = Right(
-    SUBMITTER, also=(EXECUTOR, TASK), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid"
-)
+_CHECKPOINTS = Right(SUBMITTER, also=(EXECUTOR, TASK), repeats=True, job="holder.job_id", uid="holder.uid")
 
 
 class PutCheckpoint(Request[None], frozen=True):
@@ -486,7 +484,7 @@ class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
 
 
 class CreateSchedule(Request[ScheduleInfo], frozen=True):
-    right = Right(SUBMITTER, adds=True, schedule="name", spec="spec")
+    right = Right(SUBMITTER, schedule="name", spec="spec")
     name: Text
     spec: JobSpec  #: description of the runs; its id is ignored
     cron: Text
@@ -503,7 +501,7 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
 class UpdateSchedule(Request[ScheduleInfo], frozen=True):
     """Change a schedule, which keeps its runs. Fields that are None do not change. See `CreateSchedule`."""
 
-    right = Right(SUBMITTER, adds=True, schedule="name")  # its project cannot change
+    right = Right(SUBMITTER, schedule="name")  # its project cannot change
     name: Text
     token: Text
     job: JobSpec | None = None  #: with the default project, it gets that of the schedule
@@ -566,6 +564,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
     jobs_max: Count | None = None
     weight: Count | None = None
     data_bytes_max: Count | None = None  #: quota; 0: `data.quota` of the masters
+    memory_bytes_max: Count | None = None  #: quota; 0: a share of `metadata.memory-max` of the masters
 
 
 class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):

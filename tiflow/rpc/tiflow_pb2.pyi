@@ -444,12 +444,14 @@ class Blocked(_message.Message):
     def __init__(self, term: _Optional[int] = ..., tasks: _Optional[_Iterable[_Union[BlockedTask, _Mapping]]] = ...) -> None: ...
 
 class BlockedTask(_message.Message):
-    __slots__ = ("placement", "index")
+    __slots__ = ("placement", "index", "stalled")
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
+    STALLED_FIELD_NUMBER: _ClassVar[int]
     placement: int
     index: int
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+    stalled: bool
+    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., stalled: bool = ...) -> None: ...
 
 class RevokedTasks(_message.Message):
     __slots__ = ("placement", "ranges")

@@ -37,8 +37,6 @@ class Right(Struct, frozen=True, cache_hash=True):
     is_audited: bool = False  #: whether the audit log has it although it only reads
     repeats: bool = False  #: whether it writes so often that the audit log counts equal calls
     submits: bool = False  #: whether it counts as a submission
-    adds: bool = False  #: whether it adds to the share of a project in another way
-    unarchives: bool = False  #: whether it does so if the job is archived
     job: str = ""  #: id of a job that must be in the caller's projects
     uid: str = ""  #: uid of such a job
     schedule: str = ""  #: name of such a schedule

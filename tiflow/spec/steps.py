@@ -31,6 +31,7 @@ REQUEST_BYTES_MAX = 2 << 20
 LINGER_MS_MAX = 2_000
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
+Amount: TypeAlias = Annotated[int, Meta(ge=-(1 << 50), le=1 << 50)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
@@ -92,6 +93,15 @@ class Step(Record, frozen=True):
         return self.spec.needs[self.met] if self.outcome is None and self.met < len(self.spec.needs) else 0
 
 
+class Need(Record, frozen=True):
+    """What a change adds to the usage of its project. See `tiflow.sched.state.quota`."""
+
+    memory_bytes: Amount = 0
+    data_bytes: Amount = 0
+    jobs: Amount = 0
+    tasks: Amount = 0
+
+
 class StepRequest(Record, frozen=True):
     """What a process of a job asks of the leader. Repeating it does no harm.
 
@@ -111,6 +121,9 @@ class StepRequest(Record, frozen=True):
     run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = (
         0  #: how long the step of `outcome` has run in the job master
     )
+    need: Need | None = None  #: with `awaits`: the job also continues when its project has this room
+    #: why the task cannot store a value that it holds. Any task can send this alone; the reply tells it to try again
+    no_room: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""
 
 
 class StepReply(Record, frozen=True):
@@ -119,6 +132,7 @@ class StepReply(Record, frozen=True):
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     error: str = ""  #: why the request was rejected
     is_full: bool = False  #: whether it was rejected for a limit, so that it may succeed after steps have ended
+    need: Need | None = None  #: what its project has no room for, if that limit is a quota
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
 
 

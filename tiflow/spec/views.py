@@ -87,7 +87,7 @@ class Filter(Struct, frozen=True):
 
 
 class Explanation(Struct, frozen=True):
-    """The reasons why tasks of a group wait. If `waiting` is 0, it is what a running job master waits for."""
+    """The reasons why tasks of a group wait. If `waiting` is 0, it is what a running task or job waits for."""
 
     group: str  #: name of the group
     waiting: int  #: waiting tasks
@@ -97,8 +97,8 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: paused, dependency, quota, backoff, secret, step (of a durable job) or job-master, if `held` is set; otherwise
-    #: executors if none can run a task now, or placement if the tasks are about to be placed
+    #: paused, dependency, quota (of slots), room, backoff, secret, step (of a durable job) or job-master, if `held`
+    #: is set; otherwise executors if none can run a task now, or placement if the tasks are about to be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
@@ -257,9 +257,12 @@ class ProjectInfo(Struct, frozen=True):
     waiting: int  #: waiting tasks
     jobs: int  #: jobs that have not ended
     data_bytes_max: int = 0  #: its own quota of data; 0 if it has that of the masters, ``data.quota``
-    data_quota_bytes: int | None = None  #: the quota of data that applies; None without a leader
+    data_quota_bytes: int = 0  #: the quota of data that applies
     #: data that its unfinished jobs, schedules and clients need, without copies; None if unknown
     data_bytes: int | None = None
+    memory_bytes_max: int = 0  #: its own quota of the masters' memory; 0 if it has the default quota
+    memory_quota_bytes: int = 0  #: the quota of memory that applies
+    memory_bytes: int = 0  #: memory of the masters that its jobs, results, steps, schedules and secrets take
 
 
 class RunInfo(Struct, frozen=True):

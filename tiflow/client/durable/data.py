@@ -17,13 +17,14 @@ from zlib import crc32
 
 from msgspec import Struct, msgpack
 
-from tiflow.errors import NotFound, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.client.durable.ledger import ask
+from tiflow.errors import NoSpace, NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.spec.failures import cut
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Blob
 from tiflow.spec.python import calls, packing, pickler, running
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.python.running import Attempt, Process
-from tiflow.spec.steps import NEEDS_MAX, Data, Outcome
+from tiflow.spec.steps import ERROR_CHARS_MAX, NEEDS_MAX, Data, Outcome, StepRequest
 
 T = TypeVar("T")
 
@@ -107,7 +108,8 @@ def job_arguments(args: tuple[Any, ...], kwargs: Mapping[str, Any], keep: Callab
 
 
 class Store:
-    """The blobs of a worker process. If they fail, the task does, because the function must not see that."""
+    """The blobs of a worker process. If they fail, the task does, because the function must not see that. If there
+    is no room for a value, the task waits, so that the step that has made the value need not run again."""
 
     def __init__(self, process: Process, attempt: Attempt) -> None:
         self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
@@ -134,6 +136,10 @@ class Store:
         while True:
             try:
                 return action()
+            except (ResourceExhausted, NoSpace) as error:
+                ask(self._process, StepRequest(no_room=str(error)[:ERROR_CHARS_MAX]))
+                until_s = time.monotonic() + STORE_S_MAX
+                continue
             except TiflowError as error:
                 if not isinstance(error, Unavailable | OutcomeUnknown | NotFound) or time.monotonic() > until_s:
                     self._process.leave(f"a large value of a step cannot be stored or read: {error}")

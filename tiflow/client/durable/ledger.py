@@ -103,15 +103,15 @@ class Ledger:
         )
 
     def send(self, **fields: Any) -> str:
-        """Send a `StepRequest`, and read all changes. If the job is full, wait for earlier steps first. Return the
+        """Send a `StepRequest`, and read all changes. If the job or its project is full, wait for room. Return the
         error if the id of a child is taken, and otherwise ""."""
         while (reply := ask(self._process, request := StepRequest(self._order, **fields))).error:
             if reply.is_taken:
                 return reply.error
             first = request.begin[0].number
-            if not any(number < first for number in self.running()):
+            if reply.need is None and not any(number < first for number in self.running()):
                 self._process.leave(_rejection(request, reply))
-            self.send(awaits=ANY, linger_ms=self.linger_ms)
+            self.send(awaits=ANY, linger_ms=self.linger_ms, need=reply.need)
         self._take(reply)
         while reply.more:
             self._take(reply := ask(self._process, StepRequest(self._order)))

@@ -17,8 +17,9 @@ Source: Gray & Cheriton, "Leases: an efficient fault-tolerant mechanism for dist
 consistency" (1989).
 """
 
+import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Unpack
 
 from msgspec import Struct
@@ -63,10 +64,15 @@ class _Batch(Struct):
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
+    resumed_at: float = 0.0  #: the end of a wait for room, which restarts the time limit; infinite until then
 
     @property
     def timeout_s(self) -> float:
         return self.placement.assignment.spec.timeout_ms / 1_000
+
+    @property
+    def timeout_at(self) -> float:
+        return max(self.since, self.resumed_at) + self.timeout_s
 
 
 class Agent:
@@ -164,11 +170,14 @@ class Agent:
                 actions += self._stop(placement, 0, now)
         return actions + self._fill(now)
 
-    def block(self, tasks: Iterable[tuple[int, int]], now: float) -> list[Action]:
+    def block(self, tasks: Iterable[tuple[int, int]], now: float, stalled: Container[int] = ()) -> list[Action]:
         """Set the blocked tasks, which wait for other jobs, as (placement, index) pairs.
 
         Each of them lets one more batch run. When a blocked task continues, no batch is stopped, and no new one
-        starts until a slot is free. The tasks after it in its batch are taken back and run in another slot."""
+        starts until a slot is free. The tasks after it in its batch are taken back and run in another slot.
+
+        In the placements `stalled`, they wait for room for their values instead. That does not count for their time
+        limits. The waiting tasks of their projects are released, because these would soon occupy all slots."""
         actions = self._check_lease(now)
         self._blocked.clear()
         for placement_id, index in tasks:
@@ -182,7 +191,16 @@ class Agent:
             ):
                 batch.truncate_at = now + TRUNCATE_AFTER_S
                 actions.append(Skip(slot, batch.number))
+        for batch in filter(None, self._batches):
+            is_stalled = batch.placement.assignment.placement in stalled and self._is_blocked(batch)
+            batch.resumed_at = math.inf if is_stalled else min(batch.resumed_at, now)
+        if projects := self._stalled_projects():
+            for placement in [one for one in self._placements.values() if one.assignment.project in projects]:
+                self._end_waiting(placement, "released")
         return actions + self._fill(now)
+
+    def _stalled_projects(self) -> set[str]:
+        return {one.placement.assignment.project for one in self._batches if one and one.resumed_at == math.inf}
 
     def acknowledge(self, seq: int) -> None:
         """Drop the reports up to batch `seq`: they are committed."""
@@ -378,7 +396,7 @@ class Agent:
                 if batch.reported_index != batch.current and not batch.reason:
                     times.append(batch.check_at)
                 if batch.timeout_s and batch.seen and not batch.reason:
-                    times.append(batch.since + batch.timeout_s)
+                    times.append(batch.timeout_at)
                 if batch.kill_at is not None:
                     times.append(batch.kill_at)
                 if batch.truncate_at is not None and batch.current + 1 < batch.stop:
@@ -543,7 +561,9 @@ class Agent:
     def _put_back(self, batch: _Batch, start: int) -> None:
         """Take the tasks of a batch from `start` on back: they wait again, or are released."""
         placement = batch.placement
-        ending = placement.ending or ("released" if self.draining or self.unhealthy else "")
+        ending = placement.ending
+        if not ending and (self.draining or self.unhealthy or batch.resumed_at == math.inf):
+            ending = "released"
         if ending:
             self._report(batch, start, batch.stop, ending)
         else:
@@ -611,7 +631,7 @@ class Agent:
             else:
                 batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
         # the time limit counts from the start of the task, not of its worker process
-        if batch.timeout_s and batch.seen and now >= batch.since + batch.timeout_s:
+        if batch.timeout_s and batch.seen and now >= batch.timeout_at:
             batch.reason = "timeout"
             grace_s = batch.placement.assignment.spec.grace_ms / 1_000
             if grace_s > 0:

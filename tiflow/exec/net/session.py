@@ -523,7 +523,8 @@ class Session:
             case "blocked":
                 self._check_term(message.blocked.term)
                 blocked = [(task.placement, task.index) for task in message.blocked.tasks]
-                self._runner.perform(self._agent.block(blocked, now()))
+                stalled = {task.placement for task in message.blocked.tasks if task.stalled}
+                self._runner.perform(self._agent.block(blocked, now(), stalled))
             case "step_answer":
                 self._runner.workers.step_calls.answer(message.step_answer)
             case "events_ack":

@@ -8,15 +8,13 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
+from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.framework.port import MASTER
 from tiflow.master.context import ID_CHARS_MAX, Context
 from tiflow.master.views.schedules import find_schedule
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import REPLIES
-from tiflow.sched.apply.submissions import parse_token
-from tiflow.sched.query.project_share import check_share
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, group_spec
 from tiflow.security import rights
@@ -26,9 +24,7 @@ from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec
 
 
-async def check_projects(
-    context: Context, principal: Principal, right: Right, request: Any, share: float
-) -> tuple[Any, int]:
+async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> tuple[Any, int]:
     """Check the request of a caller that is limited to some projects. Raises TiflowError.
 
     Returns:
@@ -51,10 +47,8 @@ async def check_projects(
         project = getattr(request, right.spec).project
     if right.project:
         request = replace(request, project=_own_project(principal, request.project))
-    only_reads = right.unarchives and hasattr(request, "holder") and not request.holder.attempt
-    unarchives = right.unarchives and uid not in context.state.job_ids and not only_reads
-    if right.submits or right.adds or unarchives:
-        check_new(context.state, principal, request, project, share, is_job=right.submits or unarchives)
+    if right.submits or right.spec:
+        _check_new_id(context.state, principal, request)
     return request, uid
 
 
@@ -191,27 +185,11 @@ def field(request: Any, path: str, default: Any) -> Any:
 _getter = cache(attrgetter)
 
 
-def check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
-    """Refuse work that would take what other projects need: the id of their next run, or room in the masters."""
+def _check_new_id(state: State, principal: Principal, request: Any) -> None:
+    """Refuse the id of the next run of another project's schedule."""
     id = request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", "")
     if schedule := state.schedules.get(schedule_of(id[:ID_CHARS_MAX])):
         principal.check_sees(schedule.spec.project, f"id = {id[:ID_CHARS_MAX]} (reserved for runs of a schedule)")
-    is_schedule = type(request) is api.CreateSchedule and request.name not in state.schedules
-    try:
-        check_share(state, project, share, is_job=is_job, is_schedule=is_schedule)
-    except ResourceExhausted:
-        if not _is_repeated(state, request):
-            raise
-
-
-def _is_repeated(state: State, request: Any) -> bool:
-    """Whether the request has taken effect before, so that a refusal would be wrong."""
-    if type(request) is api.AddGroup:
-        return (job := state.job_of(request.uid)) is not None and request.number <= job.added
-    client, number = parse_token(getattr(request, "token", ""))
-    if (known := state.submissions.get(client)) is None or known.number != number:
-        return False
-    return bool(known.id == (request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", known.id)))
 
 
 def _in_own_project(principal: Principal, spec: JobSpec) -> JobSpec:

@@ -93,10 +93,10 @@ class BlobService:
             raise FailedPrecondition(f"lease = {request.lease}: has other data; draw a new one")
         if known is None and not request.only_lease:
             try:
-                catalog.check_quota(project, keys, replicator.quota_bytes(project))
+                catalog.check_quota(state, project, keys)
             except ResourceExhausted:
                 await replicator.sweep()  # data may have been released just before
-                catalog.check_quota(project, keys, replicator.quota_bytes(project))
+                catalog.check_quota(self._context.state, project, keys)
         catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None
 
@@ -109,9 +109,7 @@ class BlobService:
 
     async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
         """Return the holder that expects the blobs now; "" if it has refused. Raises as `BlobReplicator.choose`."""
-        replicator.catalog.check_quota(
-            keys[0].project, keys, replicator.quota_bytes(keys[0].project)
-        )  # after `only_lease`
+        replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_lease`
         size_bytes = sum(key.blob.size_bytes for key in keys)
         holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
         request = api.ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))

@@ -227,7 +227,9 @@ class JobService:
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
         """See `WaitReasons.of`. A follower knows none."""
         leader = self._context.reading_leader
-        return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid)) if leader else {}
+        if leader is None:
+            return {}
+        return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid), leader.waits.stalled_jobs())
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
         _, job = await self._context.find(await self._context.read(), request.id)
@@ -395,5 +397,6 @@ class JobService:
 
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
+    yield from leader.waits.explain(leader.term.machine.state, uid)
     yield from leader.members.explain(uid)
     yield from leader.placer.explain(uid)

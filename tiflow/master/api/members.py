@@ -8,22 +8,24 @@ import grpc
 from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
 from tiflow.master.api.jobs import JobService
 from tiflow.master.archive.archive import Archive
-from tiflow.master.archive.checkpoints import ResolvedOwner
+from tiflow.master.archive.checkpoints import INLINE_BYTES_MAX, ResolvedOwner
 from tiflow.master.context import Context
+from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.jobs import id_is_taken
-from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import AskOnce, RetryTasks, StartWorkers, StopWorkers, SubmitJob, UpdateJob
 from tiflow.sched.state.model import Job
+from tiflow.sched.state.quota import Level, shortage
 from tiflow.security.principal import Caller
 from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP, TASKS_PER_JOB_MAX
+from tiflow.spec.steps import Need
 from tiflow.spec.update import changed_keys, check_same_type, master_of
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import Checkpoint, JobChange, JobInfo
@@ -174,10 +176,6 @@ class MemberService:
         job = self._context.state.job_of(request.uid)
         if job is None or not job.spec.framework:
             raise NotFound(f"job with uid {request.uid} not found, or it has no job master")
-        if (job.uid, request.group.name) not in self._context.state.groups:  # otherwise the request adds nothing
-            check_share_without_caller(
-                self._context.state, job.spec.project, self._context.config.security.project_share, is_job=False
-            )
         if request.group.count != 1:  # the limit of groups then limits the workers, which the leader lists often
             raise InvalidArgument(f"count = {request.group.count}: must be 1; start each worker with its own name")
         group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
@@ -199,7 +197,26 @@ class MemberService:
 
     async def put_checkpoint(self, request: api.PutCheckpoint, caller: Caller) -> None:
         archive, holder = await self._checkpoints(request.holder)
-        await archive.checkpoints.put(holder, request.key, request.value)
+        try:
+            self._check_file_fits(holder.uid, request)
+            await archive.checkpoints.put(holder, request.key, request.value)
+        except NoSpace as error:  # the member repeats its request until there is room
+            self._context.leader.waits.record_full_checkpoint(
+                self._context.state, holder.uid, holder.name, str(error)
+            )
+            await asyncio.sleep(NO_SPACE_PAUSE_S)
+            raise
+
+    def _check_file_fits(self, uid: int, request: api.PutCheckpoint) -> None:
+        """Raise NoSpace before a large value is copied to the masters. `apply` does not know the size of blobs."""
+        state, job = self._context.state, self._context.state.job_of(uid)
+        if job is None or len(request.value) <= INLINE_BYTES_MAX:
+            return
+        old = state.checkpoints.of(uid).values.get(request.key)
+        need = Need(data_bytes=len(request.value) - (old.size if old else 0))
+        blob_bytes = self._context.leader.blobs.catalog.needed_bytes[job.spec.project]
+        if reason := shortage(state, job.spec.project, need, Level.RUNNING, blob_bytes):
+            raise NoSpace(reason)
 
     async def delete_checkpoint(self, request: api.DeleteCheckpoint, caller: Caller) -> None:
         archive, holder = await self._checkpoints(request.holder)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from itertools import islice
+from itertools import chain, islice
 
 from tiflow.base import terminal
 from tiflow.daemon.pacing import in_slices
@@ -107,8 +107,9 @@ class OverviewService:
         own = state.summaries(principal.projects)
         lists = (one.uids.get(name, []) for one in own for name in ("Created", "Running"))
         awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
-        oldest = sorted(uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own)))
-        jobs = [job_info(state, job) async for uid in in_slices(oldest) if (job := state.job_of(uid))]
+        oldest = {uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own))}
+        uids = [*sorted(short := self._without_room(state, principal)), *sorted(oldest - short)]
+        jobs = [job_info(state, job) async for uid in in_slices(uids) if (job := state.job_of(uid))]
         reasons = await self._jobs.wait_reasons(jobs)
         failing = [
             Problem("job", job.id, "failing", _failures(job), job.submitted_at_ms)
@@ -122,6 +123,14 @@ class OverviewService:
             if now_ms - (since_ms := _progress_ms(state, job)) > LONG_WAIT_MS or reason.is_urgent
         ]
         return failing + waiting
+
+    def _without_room(self, state: State, principal: Principal) -> set[int]:
+        """Return the uids of some jobs that wait for room although they run or are suspended."""
+        leader = self._context.reading_leader
+        stalled = leader.waits.stalled_jobs() if leader else ()
+        in_need = (uid for uids in state.in_need.values() for uid in islice(uids, EACH_MAX + 1))
+        jobs = filter(None, map(state.job_of, chain(stalled, in_need)))
+        return set(islice((job.uid for job in jobs if principal.sees(job.spec.project)), EACH_MAX + 1))
 
 
 def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.master.api.authorization import check_new
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_defaults import with_retry_policy
@@ -114,18 +113,9 @@ class ScheduleService:
                 items = await stack.enter_async_context(leader.items.read(spec))
             except Unavailable as error:
                 raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
-            # in the meantime, the name may have passed to another project, and other runs may have filled the share
+            # in the meantime, the name may have passed to another project
             project = find_schedule(self._context.state, name).spec.project
             caller.principal.check_sees(project, f"schedule {name}")
-            if caller.principal.projects:
-                check_new(
-                    self._context.state,
-                    caller.principal,
-                    request,
-                    project,
-                    self._context.config.security.project_share,
-                    is_job=True,
-                )
             job_id = run_id(name, request.token_at_ms)
             token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
             command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)

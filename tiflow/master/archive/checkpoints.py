@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound, Throttled, Unavailable
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.values import Values
@@ -21,6 +21,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import WriteCheckpoints
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Saved
+from tiflow.sched.state.quota import QuotaExceeded
 from tiflow.spec.views import Checkpoint
 
 VALUE_BYTES_MAX = 4 << 20
@@ -167,6 +168,8 @@ class ReplicatedCheckpoints:
                         puts.append(replace(saved, value=b"", file=files[-1]))
                 files_from = self._values.files_from(self._term, files)
                 await self._proposer.propose(replace(command, puts=tuple(puts), files_from=files_from), self._term)
+        except QuotaExceeded as error:
+            raise NoSpace(str(error)) from None  # callers wait, as they do for a full disk
         finally:
             self._inline_bytes -= inline
 
@@ -219,7 +222,7 @@ class ReplicatedCheckpoints:
 
 
 def check_write(holder: ResolvedOwner, key: str, value: bytes | None, queued_bytes: int) -> int:
-    """Return the size of the value. Raises InvalidArgument, ResourceExhausted."""
+    """Return the size of the value. Raises InvalidArgument, Throttled."""
     check_key(key)
     if holder.attempt < 1:
         raise InvalidArgument("attempt = 0: must be at least 1 to write checkpoints")
@@ -227,7 +230,7 @@ def check_write(holder: ResolvedOwner, key: str, value: bytes | None, queued_byt
     if size > VALUE_BYTES_MAX:
         raise InvalidArgument(f"value: must have at most {VALUE_BYTES_MAX} bytes, got {size}")
     if queued_bytes + size > QUEUE_BYTES_MAX:
-        raise ResourceExhausted(f"{QUEUE_BYTES_MAX >> 20} MiB of checkpoints are waiting to be written; try again")
+        raise Throttled(f"{QUEUE_BYTES_MAX >> 20} MiB of checkpoints are waiting to be written; try again")
     return size
 
 

@@ -76,8 +76,7 @@ class RateLimits:
     """The allowances of the active principals. Tokens with the same name share one, and so do the tasks of a
     project."""
 
-    def __init__(self, project_share: float) -> None:
-        self.project_share = project_share  #: see `MasterSecurity`
+    def __init__(self) -> None:
         self._allowances: dict[tuple[str, str], Allowance] = {}
 
     def of(self, principal: Principal) -> Allowance:

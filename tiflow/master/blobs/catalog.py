@@ -10,10 +10,12 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from msgspec import Struct, field
 
-from tiflow.base import terminal
 from tiflow.errors import ResourceExhausted
+from tiflow.sched.state.quota import Level, check_quota
+from tiflow.sched.state.tables import Tables
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
 from tiflow.spec.model import Blob
+from tiflow.spec.steps import Need
 
 LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
 SPARE_JOBS_MAX = 16  #: archived jobs that are remembered for one blob
@@ -90,16 +92,11 @@ class Catalog:
                     self.set_unneeded(key, entry)
                     del self.entries[key]
 
-    def check_quota(self, project: str, keys: Iterable[Key], quota_bytes: int) -> None:
-        """Raise ResourceExhausted if the project may not need these blobs, too."""
+    def check_quota(self, state: Tables, project: str, keys: Iterable[Key]) -> None:
+        """Raise QuotaExceeded if the project may not need these blobs, too."""
         new = (key for key in set(keys) if not (key in self.entries and self.entries[key].is_needed))
-        more_bytes, used_bytes = sum(key.blob.size_bytes for key in new), self.needed_bytes[project]
-        if used_bytes + more_bytes > quota_bytes:
-            raise ResourceExhausted(
-                f"project {project} may keep {terminal.size(quota_bytes)} of data in the cluster; it has "
-                f"{terminal.size(used_bytes)}, and this needs {terminal.size(more_bytes)} more; delete handles, "
-                f"wait for jobs to end, or raise the quota with `tiflow project set {project} --data-max SIZE`"
-            )
+        need = Need(data_bytes=sum(key.blob.size_bytes for key in new))
+        check_quota(state, project, need, Level.RUNNING, self.needed_bytes[project])
 
     # ---- what is needed
 

@@ -24,6 +24,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.master.sessions.tickets import ticket_for
 from tiflow.rpc import api
 from tiflow.sched.state.model import Job
+from tiflow.sched.state.quota import data_quota
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec
@@ -326,7 +327,7 @@ class BlobReplicator:
                 self.catalog.discard(key, self.catalog.entries[key])
 
     def quota_bytes(self, project: str) -> int:
-        return self._replica.state.project(project).data_bytes_max or self._config.quota.bytes
+        return data_quota(self._replica.state, project)
 
 
 def _keys(project: str, groups: Iterable[GroupSpec]) -> Iterator[Key]:

@@ -1,12 +1,16 @@
-"""Tracks tasks that wait for other jobs: in the leader's memory, in monotonic time.
+"""Tracks tasks that wait for other jobs or for room: in the leader's memory, in monotonic time.
 
 A client that runs in a task sends the identity of the task when it follows a job or adds calls to a pool. While it
 does so and the job has unfinished tasks, the waiting task is blocked: it holds no slot, so that the tasks it waits
 for can run. Only the result is logged (BlockTasks). A new leader keeps tasks blocked until clients have had time to
 contact it.
+
+A task is *stalled* while it holds a value for which there is no room. It is blocked, too, so that other projects can
+use its slot.
 """
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -15,13 +19,18 @@ from msgspec.structs import replace
 from tiflow.errors import ResourceExhausted
 from tiflow.rpc.api import Task
 from tiflow.sched.apply.tasks import blocked_tasks
+from tiflow.sched.plan.explain import explain_no_room
 from tiflow.sched.state.commands import BlockTasks
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Placement
 from tiflow.sched.state.room import blocked_max
-from tiflow.spec.model import JobSpec
+from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.views import Explanation
 
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
 WAIT_TTL_S = 7.0
+STALL_TTL_S = 60.0  #: the same for a stalled task, which may need long for each try
+STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: between two of its tries
 BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
 
 #: job uid, group, index and attempt of the waiting task; uid of the job that it waits for
@@ -37,6 +46,14 @@ class _Wait(Struct):
     refused: bool = False
 
 
+class _Stall(Struct):
+    uid: int  #: of its job
+    reason: str
+    since_s: float
+    until_s: float
+    frees_slot: bool
+
+
 class Waits:
     """The tasks that wait for other jobs. `clock` returns monotonic seconds."""
 
@@ -45,9 +62,41 @@ class Waits:
         self._clock = clock
         self._began_s = clock()
         self._waits: dict[_Key, _Wait] = {}
+        self._stalls: dict[tuple[int, int], _Stall] = {}  #: by placement and index
+        self.added = asyncio.Event()  #: is set when a task begins to wait
 
     def __bool__(self) -> bool:
-        return bool(self._waits)
+        return bool(self._waits or self._stalls)
+
+    def record_stall(self, placement: Placement, index: int, reason: str, *, frees_slot: bool = True) -> float:
+        """Record that a task waits for room. Return the seconds until its next try, which grow with its wait."""
+        now_s, known = self._clock(), self._stalls.get((placement.id, index))
+        since_s = known.since_s if known else now_s
+        ttl_s = STALL_TTL_S if frees_slot else WAIT_TTL_S
+        self._stalls[placement.id, index] = _Stall(placement.uid, reason, since_s, now_s + ttl_s, frees_slot)
+        self.added.set()
+        return min(max(STALL_PAUSE_S_MIN, (now_s - since_s) / 4), STALL_PAUSE_S_MAX)
+
+    def record_full_checkpoint(self, state: State, uid: int, member: str, reason: str) -> None:
+        """Record that a member of a long-running job waits for room. It keeps its slot, because it still works."""
+        group = member.rpartition("/")[0] or MASTER_GROUP
+        for placement in state.placements_of(uid):
+            if placement.group == group:
+                self.record_stall(placement, placement.start, reason, frees_slot=False)
+
+    def end_stall(self, placement: int, index: int) -> None:
+        self._stalls.pop((placement, index), None)
+
+    def stalled_jobs(self) -> set[int]:
+        """Return the uids of the jobs that have a stalled task."""
+        return {stall.uid for stall in self._stalls.values()}
+
+    def explain(self, state: State, uid: int) -> Iterator[Explanation]:
+        """Yield why the first stalled task of a job waits."""
+        for (id, _), stall in self._stalls.items():
+            if stall.uid == uid and id in state.placements:
+                yield explain_no_room(state.groups[uid, state.placements[id].group], stall.reason)
+                return
 
     def record_wait(self, state: State, task: Task, job_uid: int) -> None:
         """Record that a client in `task` follows a job. Raises ResourceExhausted if too many tasks already wait."""
@@ -57,6 +106,7 @@ class Waits:
         now_s = self._clock()
         wait = self._waits.get(key)
         if wait is None:
+            self.added.set()
             for placement in state.placements_of(task.job_uid):
                 same = (placement.group, placement.attempt) == (task.group, task.attempt)
                 if same and placement.start <= task.index < placement.stop:
@@ -84,27 +134,38 @@ class Waits:
         new: dict[str, int] = {}  #: by executor: number of tasks that will be blocked now
         starting = now_s < self._began_s + WAIT_TTL_S
         wanted = {id: set(tasks) if starting else set[int]() for id, tasks in blocked.items()}
+        was_stalled = {id for id in blocked if state.placements[id].stalled}
+        stalled = set(was_stalled) if starting else set[int]()
+
+        def block(placement: Placement, index: int) -> bool:
+            """Return False if the executor has too many blocked tasks."""
+            tasks, executor = wanted.setdefault(placement.id, set()), placement.executor
+            if index not in tasks | blocked.get(placement.id, set()):
+                count = state.tasks_blocked.get(executor, 0) + new.get(executor, 0)
+                if count >= blocked_max(state, state.executors[executor]):
+                    return False
+                new[executor] = new.get(executor, 0) + 1
+            tasks.add(index)
+            return True
+
+        for (id, index), stall in list(self._stalls.items()):
+            placement = state.placements.get(id)
+            if placement is None or not placement.has(index) or now_s >= stall.until_s:
+                del self._stalls[id, index]
+            elif stall.frees_slot and block(placement, index):
+                stalled.add(id)
         for key, wait in list(self._waits.items()):
             placement = state.placements.get(wait.placement)
             if placement is None or not placement.has(wait.index) or now_s >= wait.until_s:
                 del self._waits[key]
             elif not _has_unfinished_tasks(state, wait.job_uid):
                 wait.idle_s = now_s
-            elif now_s >= wait.idle_s + BLOCK_DELAY_S:
-                tasks = wanted.setdefault(placement.id, set())
-                if wait.index not in tasks | blocked.get(placement.id, set()):
-                    executor = placement.executor
-                    count = state.tasks_blocked.get(executor, 0) + new.get(executor, 0)
-                    if count >= blocked_max(state, state.executors[executor]):
-                        # a job whose tasks have all been placed will end anyway
-                        wait.refused = wait.job_uid in state.waiting
-                        continue
-                    new[executor] = new.get(executor, 0) + 1
-                tasks.add(wait.index)
+            elif now_s >= wait.idle_s + BLOCK_DELAY_S and not block(placement, wait.index):
+                wait.refused = wait.job_uid in state.waiting  # a job whose tasks have all been placed will end anyway
         return [
-            BlockTasks(id, tuple(sorted(tasks)))
+            BlockTasks(id, tuple(sorted(tasks)), id in stalled)
             for id, tasks in sorted(wanted.items())
-            if tasks != blocked.get(id, set())
+            if tasks != blocked.get(id, set()) or (id in stalled) != (id in was_stalled)
         ]
 
 

@@ -213,7 +213,7 @@ class Dispatcher:
     def send_blocked(self, session: Session) -> None:
         """Send an executor the list of its blocked tasks, so that it runs as many additional ones."""
         tasks = [
-            pb.BlockedTask(placement=row.id, index=index)
+            pb.BlockedTask(placement=row.id, index=index, stalled=row.stalled)
             for row in self._machine.state.placements_on(session.executor_uid)
             if row.blocked
             for index in blocked_tasks(row)

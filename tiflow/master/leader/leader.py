@@ -25,7 +25,6 @@ from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.rebalancing import Rebalancing
 from tiflow.master.leader.registration import Registration
-from tiflow.master.leader.result_limit import limit_results
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
 from tiflow.master.leader.session_reader import SessionReader
@@ -63,7 +62,6 @@ class Leader:
         self._machine = replica.machine
         self._proposer = replica.proposer
         self._comparison = comparison
-        self._tasks_wait = asyncio.Event()
         now_s = asyncio.get_running_loop().time
         faults = JobFaults(replica.proposer)
         masters = tuple(member.address for member in replica.members)
@@ -87,7 +85,7 @@ class Leader:
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
         reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
-        steps = StepRequests(term, self.watchers)
+        steps = StepRequests(term, self.watchers, self.waits)
         self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, archive)
 
     def wake(self) -> None:
@@ -117,9 +115,6 @@ class Leader:
         yield self.members.run()
         yield self.rebalancing.run()
         yield self.blobs.run()
-        results_bytes_max = self.term.config.metadata.active_results_bytes_max
-        if results_bytes_max:
-            yield limit_results(self._machine, self._proposer, results_bytes_max, self.wake)
         if self.traces:
             yield self.traces.run()
 
@@ -137,15 +132,14 @@ class Leader:
 
     def record_wait(self, task: Task, job_uid: int) -> None:
         """See `Waits.record_wait`."""
-        self._tasks_wait.set()
         self.waits.record_wait(self._machine.state, task, job_uid)
 
     async def _block_tasks(self) -> NoReturn:
         """Block tasks while they wait, so that they hold no slot."""
         while True:
             if not (self.waits or self._machine.state.tasks_blocked):
-                self._tasks_wait.clear()
-                await self._tasks_wait.wait()
+                self.waits.added.clear()
+                await self.waits.added.wait()
             await asyncio.sleep(BLOCK_INTERVAL_S)
             state = self._machine.state
             if not (changes := self.waits.changes(state)):

@@ -12,7 +12,6 @@ from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.term import Term
 from tiflow.master.replica.proposer import is_expensive
 from tiflow.sched.apply.schedules import first_unhandled
-from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.state.commands import FireSchedule, RewindSchedule
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Schedule
@@ -38,7 +37,6 @@ class ScheduleRunner:
         self._machine = term.machine
         self._proposer = term.proposer
         self._items = items
-        self._project_share = term.config.security.project_share
         self._reading: set[str] = set()  #: names of due schedules whose items are being read
         self._lead_ms = float("inf")  #: wall clock minus log time; that of an earlier leader may have been anything
 
@@ -66,12 +64,6 @@ class ScheduleRunner:
         await asyncio.gather(*ready)
 
     async def _fire(self, command: FireSchedule) -> None:
-        state = self._machine.state
-        if command.job_id and (schedule := state.schedules.get(command.name)):
-            try:
-                check_share_without_caller(state, schedule.spec.project, self._project_share, is_job=True)
-            except Rejected as error:
-                command = replace(command, items={}, failure=str(error))
         job = await self._proposer.propose_internal(command)
         if job is not None:
             log.info("schedule_started", schedule=command.name, job=job.id)

@@ -8,7 +8,9 @@ import asyncio
 from typing import NoReturn
 
 import structlog
+from msgspec.structs import replace
 
+from tiflow.config.master import MasterConfig
 from tiflow.errors import (
     Internal,
     NoSpace,
@@ -20,7 +22,7 @@ from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.term import Term
 from tiflow.sched.apply.admission import LIMITS
-from tiflow.sched.plan.duties import due, due_timers, next_due_ms
+from tiflow.sched.plan.duties import due, due_timers, due_wakes, next_due_ms
 from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
@@ -31,9 +33,11 @@ from tiflow.sched.state.commands import (
     SetLimits,
 )
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.limits import ClusterLimits
 
 WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
+WAKE_EVERY_S = 0.5  #: interval at which the needs of the jobs that wait for room are checked, in seconds
 MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their states, in seconds
 
 log = structlog.get_logger()
@@ -58,6 +62,8 @@ class SchedulingLoop:
         self._placer = placer
         self._dispatcher = dispatcher
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
+        self._wake_s = 0.0
+        self._limits = limits_of(term.config)
 
     async def run(self) -> NoReturn:
         """Run the loop, and retry if the disk is full. Leases are still renewed in the meantime."""
@@ -91,6 +97,7 @@ class SchedulingLoop:
             ):
                 await self._proposer.propose_internal(timers)
             await self._set_limits(state)
+            await self._wake_jobs(loop.time())
             await self._mark_state(loop.time())
             self._dispatcher.send_ended_jobs()
             self._dispatcher.send_access()
@@ -101,10 +108,16 @@ class SchedulingLoop:
                 await self._wait_for_work(loop)
 
     async def _set_limits(self, state: State) -> None:
-        """Apply the limits of this release once the upgrade is finalized."""
-        if state.limits != LIMITS and state.format == FORMAT:
-            await self._proposer.propose_internal(SetLimits(LIMITS))
-            log.info("limits_set", limits=LIMITS)
+        """Apply the limits of this release and of this leader's settings once the upgrade is finalized."""
+        if state.limits != self._limits and state.format == FORMAT:
+            await self._proposer.propose_internal(SetLimits(self._limits))
+            log.info("limits_set", limits=self._limits)
+
+    async def _wake_jobs(self, now_s: float) -> None:
+        if self._machine.state.in_need and now_s >= self._wake_s:
+            self._wake_s = now_s + WAKE_EVERY_S
+            if command := due_wakes(self._machine.state):
+                await self._proposer.propose_internal(command)
 
     async def _mark_state(self, now_s: float) -> None:
         """Mark the log so that the masters compare their states, if anything has changed."""
@@ -148,6 +161,16 @@ class SchedulingLoop:
             await self._proposer.propose_internal(command)
         else:
             raise AssertionError(f"unknown duty {command!r}")
+
+
+def limits_of(config: MasterConfig) -> ClusterLimits:
+    memory_bytes = config.metadata.memory_max.bytes
+    return replace(
+        LIMITS,
+        memory_bytes_max=memory_bytes,
+        project_memory_bytes=int(memory_bytes * config.security.project_share),
+        project_data_bytes=config.data.quota.bytes,
+    )
 
 
 def restore_delay_ms(state: State, leases: ExecutorLeases, now_ms: int) -> int:

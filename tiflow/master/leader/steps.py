@@ -10,21 +10,22 @@ from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
+from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.steps import has_ended
-from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.model import Placement
+from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
 from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.decoders import decoder
 from tiflow.spec.model import MASTER_GROUP, JobSpec
-from tiflow.spec.steps import NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest
+from tiflow.spec.steps import END, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
 NO_SPACE_PAUSE_S = 1.0
@@ -37,12 +38,12 @@ _encode = msgpack.Encoder().encode
 class StepRequests:
     """Serves the requests of durable jobs during one term."""
 
-    def __init__(self, term: Term, watchers: Watchers) -> None:
+    def __init__(self, term: Term, watchers: Watchers, waits: Waits) -> None:
         self._term = term
         self._machine = term.machine
         self._proposer = term.proposer
         self._watchers = watchers
-        self._project_share = term.config.security.project_share
+        self._waits = waits
         self._retry = term.config.job_backoff.policy()
         self._active: set[tuple[Session, int, int]] = set()  #: tasks that wait for a reply; each has one request
 
@@ -61,8 +62,16 @@ class StepRequests:
                 try:
                     _send(session, call, await self._answer(session, placement, call))
                     return
-                except NoSpace:
+                except NoSpace as error:  # the log has no room to block the task either
+                    self._waits.record_stall(placement, call.index, str(error), frees_slot=False)
                     await asyncio.sleep(NO_SPACE_PAUSE_S)
+                except QuotaExceeded as error:
+                    if error.level is not Level.DONE:  # nothing has happened yet, so the job can be suspended
+                        _send(session, call, StepReply(error=str(error), is_full=True, need=error.need))
+                        return
+                    if not await self._wait_for_quota(session, placement, call.index, error):
+                        _send(session, call, _EXIT)
+                        return
         except Rejected as error:
             is_full, is_taken = isinstance(error, ResourceExhausted), isinstance(error, AlreadyExists)
             _send(session, call, StepReply(error=str(error), is_full=is_full, is_taken=is_taken))
@@ -71,14 +80,39 @@ class StepRequests:
         finally:
             self._active.discard((session, call.placement, call.index))
 
+    async def _wait_for_quota(self, session: Session, placement: Placement, index: int, error: QuotaExceeded) -> bool:
+        """Keep a task waiting until its outcome fits, without a command for each try. Return whether it goes on."""
+        while not (session.closed or self._is_over(placement, index)):
+            state = self._machine.state
+            project = state.jobs[placement.job_id].spec.project
+            if not (reason := shortage(state, project, error.need, error.level)):
+                return True
+            await self._stall(placement, index, reason)
+        return session.closed  # then the executor repeats the request
+
+    async def _stall(self, placement: Placement, index: int, reason: str) -> None:
+        """Block a task that holds a value, and wait until it should try again to store it."""
+        pause_s = self._waits.record_stall(placement, index, reason)
+        await self._watchers.until(placement.uid, lambda: self._is_over(placement, index), pause_s)
+
+    def _is_over(self, placement: Placement, index: int) -> bool:
+        """Whether a task has ended, or its job was canceled or has failed."""
+        state = self._machine.state
+        row = state.placements.get(placement.id)
+        return row is None or not row.has(index) or state.jobs[placement.job_id].closed
+
     async def _answer(self, session: Session, placement: Placement, call: pb.StepCall) -> StepReply:
         request, uid = _decode(call.request), placement.uid
         if placement.id not in self._machine.state.placements:  # its job may be gone, too
             return _EXIT
+        if request.no_room:
+            await self._stall(placement, call.index, request.no_room)
+            return StepReply(must_exit=self._is_over(placement, call.index))
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not durable")
         if request.begin or request.outcome:
             await self._proposer.propose_internal(self._command(placement, call.index, request))
+            self._waits.end_stall(placement.id, call.index)
             state = self._machine.state
             if state.waiting or state.closing or (request.begin and request.begin[0].wait_ms):
                 self._term.wake()
@@ -92,15 +126,16 @@ class StepRequests:
             return _EXIT
         if job.paused or session.draining or session.name in state.drains:
             return _EXIT  # between two steps, nothing is interrupted
+        has_returned = request.begin and request.begin[0].kind == END  # the end of the job frees its memory
+        if not has_returned and memory_exhausted(state, job.spec.project):
+            return _EXIT  # it is placed again when there is room
         return _page(state.steps.of(uid).after(request.after))
 
     def _command(self, placement: Placement, index: int, request: StepRequest) -> RecordSteps:
         state, group, child = self._machine.state, request.group, request.child
-        if (group or child) and request.begin and request.begin[0].number not in state.steps.of(placement.uid).steps:
-            project = state.jobs[placement.job_id].spec.project
-            check_share_without_caller(state, project, self._project_share, is_job=child is not None)
-            if child is not None and schedule_of(child.id[:NAME_CHARS_MAX]) in state.schedules:
-                raise InvalidArgument(f"id = {child.id}: is reserved for the runs of a schedule; use another")
+        is_new = request.begin and request.begin[0].number not in state.steps.of(placement.uid).steps
+        if child and is_new and schedule_of(child.id[:NAME_CHARS_MAX]) in state.schedules:
+            raise InvalidArgument(f"id = {child.id}: is reserved for the runs of a schedule; use another")
         return RecordSteps(
             placement.id,
             index,
@@ -126,7 +161,9 @@ class StepRequests:
 
         if request.linger_ms:
             await self._watchers.until(placement.uid, is_over, request.linger_ms / 1_000)
-        return is_over() or not await self._proposer.propose_internal(SuspendJob(placement.id, awaits, after))
+        return is_over() or not await self._proposer.propose_internal(
+            SuspendJob(placement.id, awaits, after, request.need)
+        )
 
     def _inputs(self, placement: Placement, index: int, after: int) -> StepReply:
         state = self._machine.state

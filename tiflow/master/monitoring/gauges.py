@@ -58,7 +58,6 @@ def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
     page.gauge("tiflow_jobs", "Jobs, including archived ones", jobs, "state")
     page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.archived_jobs.counts.values()))
     page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", len(state.waiting))
-    page.gauge("tiflow_spec_bytes", "Size of the specs of all jobs, pools and schedules", state.spec_bytes)
     late_ms = max(0, wall_ms - state.fires[0][0]) if state.fires else 0
     page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
 

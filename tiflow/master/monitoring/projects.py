@@ -11,6 +11,7 @@ from typing import Final
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.sched.state.model import JOB_TERMINAL
+from tiflow.sched.state.quota import memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
 
@@ -75,6 +76,13 @@ class ProjectMetrics:
         running = {name: state.usage_of(name).running for name in self._labeled}
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
+        memory = {name: state.usage_of(name).memory_bytes for name in self._labeled}
+        memory[OTHER] = state.memory_bytes - sum(memory.values())
+        page.gauge(
+            "tiflow_memory_bytes", "Memory of the masters that the records of a project take", memory, "project"
+        )
+        quotas = {name: memory_quota(state, name) for name in self._labeled}
+        page.gauge("tiflow_memory_quota_bytes", "Quota of memory", quotas, "project")
 
     def write_data(
         self, page: MetricsPage, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]

@@ -31,6 +31,8 @@ async def sample_refusal(state: State, placer: Placer) -> str | None:
 
 
 def _filter_of(explanation: Explanation) -> str:
+    if explanation.cause == "room":
+        return "quota"
     if explanation.cause in ("secret", "quota"):
         return explanation.cause
     if explanation.held:

@@ -76,7 +76,7 @@ class RequestRouter:
         self, context: Context, gate: GrpcGate, feed: Feed, handlers: Mapping[type[Request[Any]], Handler]
     ) -> None:
         self.own = Caller(Principal(MASTER, context.config.name))  #: this master as a caller
-        self.limits = RateLimits(context.config.security.project_share)
+        self.limits = RateLimits()
         self.subscribe: Subscribe = feed.subscribe
         self._context = context
         self._gate = gate
@@ -150,9 +150,7 @@ class RequestRouter:
             if type(request) is ReadExecutor:
                 await check_relayed(self._context, principal, request)
             elif principal.projects:
-                request, uid = await check_projects(
-                    self._context, principal, right, request, self.limits.project_share
-                )
+                request, uid = await check_projects(self._context, principal, right, request)
                 caller = replace(caller, job_uid=uid)
                 if right.spec and about:  # it may have got the default project of the caller
                     about = subject_of(self._context.state, right, request)

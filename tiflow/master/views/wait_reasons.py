@@ -1,6 +1,6 @@
 """Why the jobs of a list wait. An explanation looks at every executor, so lists share them for a few seconds."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from time import monotonic, thread_time
 
 from msgspec import Struct
@@ -34,10 +34,12 @@ class WaitReasons:
     def __init__(self) -> None:
         self._known: dict[int, Reason] = {}  #: by job uid, the oldest first
 
-    async def of(self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]]) -> dict[int, Reason]:
-        """Return reasons by uid, for jobs without running tasks, and for long-running ones."""
+    async def of(
+        self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]], stalled: Container[int]
+    ) -> dict[int, Reason]:
+        """Return reasons by uid, for jobs without running tasks, for long-running ones, and for `stalled` ones."""
         active = (job for job in jobs if job.state in ("Created", "Running"))
-        waiting = [job for job in active if job.long_running or not job.running]
+        waiting = [job for job in active if job.long_running or not job.running or job.uid in stalled]
         while self._known and monotonic() - self._known[oldest := next(iter(self._known))].at_s > KEPT_S:
             del self._known[oldest]
         used_s = 0.0
@@ -59,5 +61,5 @@ def _reason(job: JobInfo, first: Explanation | None) -> Reason:
     if first is None:
         return Reason(None, False, job.revision, monotonic())
     has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
-    is_urgent = has_none or (job.long_running and not first.candidates)
+    is_urgent = has_none or first.cause == "room" or (job.long_running and not first.candidates)
     return Reason(first, is_urgent, job.revision, monotonic())

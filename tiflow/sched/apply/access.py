@@ -25,8 +25,10 @@ from tiflow.sched.state.model import (
     Secret,
     group_spec,
 )
+from tiflow.sched.state.quota import ROW_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import SECRET_FILE
+from tiflow.spec.steps import Need
 
 HOUR_HAS_PASSED = "the first hour of the cluster has passed"
 
@@ -106,13 +108,16 @@ def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
 def put_secret(draft: Draft, command: PutSecret) -> Secret:
     limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
     secrets = draft.access.secrets | {secret.name: secret}
-    if (
-        len(secrets) > limits.secrets_max
-        or sum(len(one.sealed) for one in secrets.values()) > limits.secrets_bytes_max
-    ):
+    project = secret.name.partition("/")[0]
+    sizes = [len(one.sealed) for one in secrets.values() if one.name.startswith(f"{project}/")]
+    if len(sizes) > limits.secrets_max or sum(sizes) > limits.secrets_bytes_max:
         raise ResourceExhausted(
-            f"at most {limits.secrets_max} secrets with {limits.secrets_bytes_max} bytes can exist; delete some"
+            f"project {project} can have at most {limits.secrets_max} secrets with {limits.secrets_bytes_max} bytes; "
+            "delete some"
         )
+    old = draft.access.secrets.get(secret.name)
+    more_bytes = len(secret.sealed) + (ROW_BYTES if old is None else -len(old.sealed))
+    check_quota(draft.state, project, Need(more_bytes), Level.SUBMITTED)
     draft.access = replace(draft.access, secrets=secrets)
     if draft.access.open_join is not None:  # each executor can get every secret
         close_joining(draft, CloseJoining("a secret was stored"))

@@ -15,6 +15,8 @@ from tiflow.sched.state.draft import ArchiveChange, Draft
 from tiflow.sched.state.model import JobEvents, Saved
 from tiflow.sched.state.tables import Tables
 
+BLOCK_BYTES = 4_096  #: of a disk; a part of the format
+
 
 def delete_archived(draft: Draft, command: DeleteArchived) -> None:
     if _is_archived(draft.state, command.job.uid):
@@ -65,9 +67,15 @@ def add_archive_changes(draft: Draft) -> None:
             job=archive_of(state, job),
             events=state.events.get(job.uid),
             checkpoints=_take_checkpoints(draft, job.uid),
-            checkpoint_bytes=state.checkpoints.of(job.uid).bytes,
+            checkpoint_bytes=_checkpoint_bytes(state, job.uid),
         )
         draft.archived.append(change)
+
+
+def _checkpoint_bytes(state: Tables, uid: int) -> int:
+    """A file counts at least one block. That limits the records of files, which stay in the state."""
+    saved = state.checkpoints.of(uid).values.values()
+    return sum(max(one.size, BLOCK_BYTES) if one.file else one.size for one in saved)
 
 
 def _drop_checkpoints(draft: Draft, uid: int) -> None:

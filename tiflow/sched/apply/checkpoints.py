@@ -12,7 +12,9 @@ from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import ReleaseFiles, WriteCheckpoints
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Job, Saved
+from tiflow.sched.state.quota import ROW_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.steps import Need
 
 GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
 #: The holder as which the leader writes the checkpoints of the job that this one continues; real names have no
@@ -89,9 +91,10 @@ def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None]) -> N
     keys, size = len(new) - len(old), sum(one.size for one in new) - sum(one.size for one in old)
     if keys > 0 and len(job.values) + keys > limits.job_checkpoints_max:
         raise ResourceExhausted(f"a job can have at most {limits.job_checkpoints_max} checkpoints; delete some")
-    if keys > 0 and state.checkpoints.count + keys > limits.checkpoints_max:
-        raise ResourceExhausted(f"the masters store at most {limits.checkpoints_max} checkpoints; delete old jobs")
     if size > 0 and job.bytes + size > limits.job_checkpoint_bytes_max:
         raise ResourceExhausted(
             f"the checkpoints of a job can have at most {limits.job_checkpoint_bytes_max} bytes; delete some"
         )
+    inline_bytes = sum(len(one.value) for one in new) - sum(len(one.value) for one in old)
+    need = Need(ROW_BYTES * keys + inline_bytes, data_bytes=size - inline_bytes)
+    check_quota(state, state.jobs[state.job_ids[uid]].spec.project, need, Level.RUNNING)

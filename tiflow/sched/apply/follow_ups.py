@@ -12,7 +12,9 @@ from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
+from tiflow.sched.state.quota import JOB_BYTES, Level, shortage
 from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
+from tiflow.spec.steps import Need
 
 NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id fits behind it
 
@@ -51,12 +53,13 @@ def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
 
 
 def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause) -> FollowUp:
-    """Quotas do not apply: a full quota may be what it reports, and it takes the place of the job that has ended."""
-    state, limits, project = draft.state, draft.state.limits, owner.spec.project
+    """The quotas of jobs and tasks do not apply: a full quota may be what it reports, and it takes the place of the
+    job that has ended."""
+    state, project = draft.state, owner.spec.project
     if project not in state.projects and project != DEFAULT_PROJECT:
         return FollowUp(cause.state, refusal=f"project {project} was deleted")
-    if len(state.jobs) >= 2 * limits.jobs_max or state.spec_bytes >= 2 * limits.specs_bytes_max:
-        return FollowUp(cause.state, refusal="the masters have no room for more jobs")
+    if refusal := shortage(state, project, Need(JOB_BYTES + owner.spec_bytes), Level.DONE):
+        return FollowUp(cause.state, refusal=refusal)
     name = (cause.job_id or cause.schedule)[:NAME_CHARS_MAX]
     prefix = f"{name}.on-{'success' if cause.state == JobState.FINISHED else 'failure'}-"
     uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision

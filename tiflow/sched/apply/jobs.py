@@ -7,7 +7,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.submissions import parse_token, repeated
 from tiflow.sched.apply.tasks import fresh_runs, unset_succeeded
 from tiflow.sched.state import bitsets
@@ -34,6 +34,7 @@ from tiflow.sched.state.model import (
     Submission,
     job_state,
 )
+from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import JobSpec, Millis
 
@@ -65,17 +66,9 @@ def id_is_taken(job_id: str) -> AlreadyExists:
     return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job when it has ended")
 
 
-def check_room(state: Tables, job_id: str, spec_bytes: int) -> None:
-    """Raise ResourceExhausted if the state has no room for another job."""
-    if len(state.jobs) >= state.limits.jobs_max:
-        raise ResourceExhausted(
-            f"at most {state.limits.jobs_max} jobs can exist, apart from archived ones; wait until some have ended, "
-            "or submit many tasks as one job; `tiflow cluster status` shows whether the archive is available"
-        )
-    check_specs(state, f"job {job_id}", spec_bytes)
-
-
-def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job:
+def start_job(
+    draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis, level: Level = Level.SUBMITTED
+) -> Job:
     """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
     raises."""
     state, limits = draft.state, draft.state.limits
@@ -90,8 +83,7 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
         raise FailedPrecondition(
             f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
         )
-    check_room(state, spec.id, spec_bytes)
-    check_quotas(state, spec)
+    check_job_fits(state, spec, JOB_BYTES + GROUP_BYTES * len(spec.groups) + spec_bytes, level)
     uid = state.revision
     job = Job(
         spec.id,
@@ -132,18 +124,6 @@ def new_groups(job: Job) -> Iterator[Group]:
     """Yield the groups of a new job in their initial state."""
     for position, group in enumerate(job.spec.groups):
         yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
-
-
-def check_specs(state: Tables, what: str, more_bytes: int) -> None:
-    """Raise ResourceExhausted, which names the limit and the remedy, if the specs of all jobs would become too large:
-    masters keep them in memory and in each snapshot. `what`: the new job, group or schedule, for the error."""
-    most = state.limits.specs_bytes_max
-    if state.spec_bytes + more_bytes > most:
-        raise ResourceExhausted(
-            f"{what}: its spec has {more_bytes} bytes, and the specs of all jobs, pools and schedules have "
-            f"{state.spec_bytes} (at most {most} in total); delete jobs that have ended, or remove them sooner "
-            "([metadata] retention); pass long lists of items as the URL of a file or in the result store"
-        )
 
 
 def cancel_job(draft: Draft, command: CancelJob) -> None:

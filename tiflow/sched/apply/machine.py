@@ -58,7 +58,7 @@ from tiflow.sched.apply.schedules import (
     trigger_schedule,
 )
 from tiflow.sched.apply.settle import settle
-from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job
+from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
 from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
 from tiflow.sched.apply.unarchive import unarchive_job
 from tiflow.sched.state.commands import (
@@ -118,6 +118,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
     UseToken,
+    WakeJobs,
     WriteCheckpoints,
     decode_entry,
 )
@@ -317,4 +318,5 @@ HANDLERS: dict[type, Handler] = {
     SuspendJob: suspend_job,
     SendSignal: send_signal,
     EndTimers: end_timers,
+    WakeJobs: wake_jobs,
 }

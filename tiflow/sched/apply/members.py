@@ -8,14 +8,16 @@ started them, so they continue under a new one.
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from tiflow.sched.apply.jobs import check_specs, close_job
+from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
 from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers, UpdateJob
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Job, Retry, job_state
+from tiflow.sched.state.quota import Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.steps import Need
 
 
 def start_workers(draft: Draft, command: StartWorkers) -> Job:
@@ -91,7 +93,7 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
         raise FailedPrecondition(
             f"job {job.id} is {job_state(job, state.groups_of(job))}; update it when it has stopped"
         )
-    check_specs(state, f"job {job.id}", command.spec_bytes - job.spec_bytes)
+    check_quota(state, job.spec.project, Need(command.spec_bytes - job.spec_bytes), Level.SUBMITTED)
     if (retry := draft.retry((job.uid, MASTER_GROUP), 0)) is not None:
         due_at_ms = min(retry.due_at_ms, state.now_ms)
         draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, due_at_ms=due_at_ms, failures=0)

@@ -5,15 +5,16 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched.apply.jobs import check_specs, close_job
-from tiflow.sched.apply.projects import check_tasks_quota
+from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import AddGroup, CancelTasks, CloseGroups
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
+from tiflow.sched.state.quota import GROUP_BYTES, Level, check_quota
 from tiflow.sched.state.tables import GroupKey, Tables
 from tiflow.spec.model import GroupSpec
+from tiflow.spec.steps import Need
 
 
 def add_group(draft: Draft, command: AddGroup) -> Job:
@@ -41,14 +42,13 @@ def add_group(draft: Draft, command: AddGroup) -> Job:
     return insert_group(draft, job, command.group, command.spec_bytes)
 
 
-def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int) -> Job:
+def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int, level: Level = Level.ADDED) -> Job:
     """Add a group with an unused name to an open job. Return the job.
 
     Raises:
-        ResourceExhausted: A limit of the job or the cluster, or a quota of the project, would be exceeded.
+        ResourceExhausted: A limit of the job or a quota of the project, would be exceeded.
     """
     state, limits = draft.state, draft.state.limits
-    check_tasks_quota(state, job.spec.project, spec.count, "the group")
     existing = [group for group in state.groups_of(job) if (job.uid, group.name) not in draft.dropped]
     if len(existing) >= limits.pool_groups_max:
         raise ResourceExhausted(
@@ -61,7 +61,9 @@ def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int) -> Jo
             f"the groups of job {job.id} can have at most {limits.pool_bytes_max} bytes at the same time"
         )
     dropped_bytes = state.jobs[job.id].added_bytes - job.added_bytes
-    check_specs(state, f"group {spec.name} of job {job.id}", spec_bytes - dropped_bytes)
+    more_bytes = spec_bytes - dropped_bytes + GROUP_BYTES * (1 - len(draft.dropped))
+    tasks = 0 if level is Level.DONE else spec.count
+    check_quota(state, job.spec.project, Need(more_bytes, tasks=tasks), level)
     position = len(job.spec.groups) + job.added
     draft.groups[job.uid, spec.name] = Group(
         job.uid, spec.name, position, spec.count, spec=spec, spec_bytes=spec_bytes

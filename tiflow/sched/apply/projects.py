@@ -4,9 +4,11 @@ from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.state.commands import DeleteProject, SetProject
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Project
+from tiflow.sched.state.quota import Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec
+from tiflow.spec.steps import Need
 
 
 def set_project(draft: Draft, command: SetProject) -> Project:
@@ -21,6 +23,7 @@ def set_project(draft: Draft, command: SetProject) -> Project:
         command.weight,
         mod_revision=draft.state.revision,
         data_bytes_max=command.data_bytes_max,
+        memory_bytes_max=command.memory_bytes_max,
     )
     draft.projects[command.name] = project
     return project
@@ -36,27 +39,11 @@ def delete_project(draft: Draft, command: DeleteProject) -> None:
     draft.projects[command.name] = None
 
 
-def check_quotas(state: Tables, spec: JobSpec) -> None:
-    """Raise ResourceExhausted, with quota and usage, if the job would exceed a quota of its project, and NotFound if
-    the project does not exist."""
+def check_job_fits(state: Tables, spec: JobSpec, memory_bytes: int = 0, level: Level = Level.SUBMITTED) -> None:
+    """Raise QuotaExceeded if the project has no room to run this job, and NotFound if the project does not exist."""
     name = spec.project
     if name not in state.projects and name != DEFAULT_PROJECT:
         raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
-    project, usage = state.project(name), state.usage_of(name)
-    if project.jobs_max and (jobs := usage.jobs - usage.follow_ups) >= project.jobs_max:
-        raise ResourceExhausted(
-            f"project {name}: {jobs} jobs have not ended, and its quota is {project.jobs_max} jobs; wait, or "
-            f"raise it with `tiflow project set {name} --jobs N`"
-        )
-    # follow-ups are not checked when they start
-    check_tasks_quota(state, name, max(sum(group.count for group in one.groups) for one in all_specs(spec)))
-
-
-def check_tasks_quota(state: Tables, name: str, tasks: int, owner: str = "the job") -> None:
-    """Raise ResourceExhausted, with quota and usage, if `tasks` more waiting tasks would exceed the quota."""
-    project, usage = state.project(name), state.usage_of(name)
-    if project.tasks_max and usage.waiting + tasks > project.tasks_max:
-        raise ResourceExhausted(
-            f"project {name}: {usage.waiting} tasks wait, {owner} has {tasks}, and its quota is {project.tasks_max} "
-            f"tasks; wait, or raise it with `tiflow project set {name} --tasks N`"
-        )
+    # the tasks of follow-ups are not checked when they start
+    tasks = max(sum(group.count for group in one.groups) for one in all_specs(spec))
+    check_quota(state, name, Need(memory_bytes, jobs=1, tasks=tasks), level)

@@ -18,6 +18,7 @@ from tiflow.sched.state.model import (
     Submission,
     job_state,
 )
+from tiflow.sched.state.quota import memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
@@ -43,7 +44,7 @@ def prunable(
     jobs: list[tuple[int, int]] = []
     work = 0
     ended_kept = ENDED_KEPT_MAX
-    if state.spec_bytes > state.limits.specs_bytes_max // 8:
+    if any(usage.memory_bytes > memory_quota(state, name) // 16 for name, usage in state.usage.items()):
         ended_kept = 0
     excess = max(len(state.jobs) - JOBS_KEPT_MAX, len(state.finished) - ended_kept)
     for uid in state.finished:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.jobs import find_job, with_deadlines
-from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.step_retry import retry_durable
 from tiflow.sched.apply.tasks import failed_bits
 from tiflow.sched.state import bitsets
@@ -45,7 +45,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         _check_selection(job, groups, command)
         return _start_waiting(draft, job, groups, command)
     _check_ended(job, groups, command, state.limits.retried_failures_max)
-    check_quotas(state, job.spec)
+    check_job_fits(state, job.spec)
     job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, retries=0, follow_up=None)
     job = with_deadlines(job, state.now_ms)
     again = 0

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
-from tiflow.sched.apply.jobs import Submitted, cancel, check_specs, start_job, submit_once
+from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     FireSchedule,
@@ -20,8 +20,10 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.sched.state.model import ArchivedJob, Job, Schedule
+from tiflow.sched.state.quota import JOB_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import JobSpec, Millis
+from tiflow.spec.steps import Need
 
 PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
 
@@ -34,9 +36,15 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         return known
     if known is not None and not command.replaces:
         raise AlreadyExists(f"schedule {command.name} already exists; use another name, or --replace (replace=True)")
-    if known is None and len(state.schedules) >= state.limits.schedules_max:
-        raise ResourceExhausted(f"at most {state.limits.schedules_max} schedules can exist; delete some")
-    check_specs(state, f"schedule {command.name}", command.spec_bytes)
+    project, most = command.spec.project, state.limits.schedules_max
+    more_bytes = JOB_BYTES + command.spec_bytes
+    if known is not None and known.spec.project == project:
+        more_bytes = command.spec_bytes - known.spec_bytes
+    elif (
+        len(state.schedules) >= most and sum(one.spec.project == project for one in state.schedules.values()) >= most
+    ):
+        raise ResourceExhausted(f"project {project} can have at most {most} schedules; delete some")
+    check_quota(state, project, Need(more_bytes), Level.SUBMITTED)
     schedule = Schedule(
         command.name,
         state.revision,

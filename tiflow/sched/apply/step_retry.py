@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply.jobs import with_deadlines
 from tiflow.sched.apply.pools import drop_groups
-from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.steps import end_of
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
@@ -35,7 +35,7 @@ def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
         )
     if job.done:
         raise FailedPrecondition(f"job {job.id} has finished; submit it again")
-    check_quotas(state, job.spec)
+    check_job_fits(state, job.spec)
     jobs = [job]
     for one in jobs:  # it grows
         if not one.ended_at_ms:
@@ -84,7 +84,7 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     for number, _ in state.results.of_group(uid, MASTER_GROUP):
         draft.results[uid, number] = None
     draft.ended[uid, MASTER_GROUP, 0] = Ended()
-    master = replace(groups[0], closed=False, held=False, awaits=0, succeeded=0, failed=0, revoked=0)
+    master = replace(groups[0], closed=False, held=False, awaits=0, need=None, succeeded=0, failed=0, revoked=0)
     draft.groups[uid, MASTER_GROUP] = master
     if master.cursor:
         draft.retries[uid, MASTER_GROUP, 0] = Retry(0, attempt + 1, state.now_ms, stop=1)

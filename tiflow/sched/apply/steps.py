@@ -13,12 +13,14 @@ from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.apply.jobs import close_job, find_job, start_job
 from tiflow.sched.apply.pools import drop_groups, insert_group
 from tiflow.sched.apply.tasks import backoff_ms
-from tiflow.sched.state.commands import EndTimers, RecordSteps, SendSignal, SuspendJob
+from tiflow.sched.state.commands import EndTimers, RecordSteps, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
+from tiflow.sched.state.quota import Level, check_quota
+from tiflow.sched.state.step_table import RECORD_BYTES, size_of
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, decode_results
-from tiflow.spec.steps import ANY, END, SIGNAL, TIMED_OUT, Outcome, Step, StepSpec
+from tiflow.spec.steps import ANY, END, SIGNAL, TIMED_OUT, Need, Outcome, Step, StepSpec
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -34,6 +36,15 @@ def record_steps(draft: Draft, command: RecordSteps) -> None:
             end_step(draft, job.uid, number, command.outcome, placement.attempt)
     elif command.begin and not any(draft.step(job.uid, spec.number) for spec in command.begin):
         _begin(draft, job, placement, command)
+    if draft.job_steps:  # a repeated request changes nothing, and is never refused
+        check_quota(draft.state, job.spec.project, Need(_growth(draft)), Level.DONE)
+
+
+def _growth(draft: Draft) -> int:
+    """Return how many bytes the steps of the draft add."""
+    new = {key: step for key, step in draft.job_steps.items() if step is not None}
+    old = (draft.state.steps.of(uid).steps.get(number) for uid, number in new)
+    return sum(map(size_of, new.values())) - sum(map(size_of, filter(None, old)))
 
 
 def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -> None:
@@ -48,7 +59,8 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
         _begin_tasks(draft, job, command, command.group, placement.attempt)
     elif command.child is not None:
         spec = replace(command.child, project=job.spec.project)
-        child = start_job(draft, spec, command.spec_bytes, f"{uid}/{draft.state.revision}", draft.state.now_ms)
+        token = f"{uid}/{draft.state.revision}"
+        child = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms, Level.ADDED)
         draft.jobs[child.id] = replace(draft.jobs[child.id], parent=(uid, first.number))
         _add(draft, uid, first, 1, child_uid=child.uid, child_id=child.id)
     else:
@@ -72,7 +84,8 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
     state, key = draft.state, (job.uid, spec.name)
     if key in state.groups:
         raise FailedPrecondition(f"group {spec.name} of job {job.id} already exists")
-    insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes)
+    level = Level.DONE if command.has_failed else Level.ADDED  # a replay would repeat the attempt that has failed
+    insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes, level)
     attempt = 1 + (master_attempt if command.has_failed else job.removed_attempt)
     numbers = tuple(one.number for one in command.begin)
     draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=attempt - 1, steps=numbers)
@@ -130,7 +143,18 @@ def end_step(draft: Draft, uid: int, number: int, outcome: Outcome, attempt: int
     _release(draft, uid, [one for one in waiting if one and one.needed == number])
     master = _master(draft, uid)
     if master.awaits in (ANY, number):
-        draft.groups[uid, MASTER_GROUP] = replace(master, held=False, awaits=0)
+        _wake(draft, master)
+
+
+def wake_jobs(draft: Draft, command: WakeJobs) -> None:
+    for uid in command.uids:
+        master = draft.group((uid, MASTER_GROUP))
+        if master is not None and master.need is not None:
+            _wake(draft, master)
+
+
+def _wake(draft: Draft, master: Group) -> None:
+    draft.groups[master.uid, MASTER_GROUP] = replace(master, held=False, awaits=0, need=None)
 
 
 def _master(draft: Draft, uid: int) -> Group:
@@ -146,8 +170,6 @@ def _excess(state: Tables, job: Job) -> str:
         return f"it has {limits.job_steps_max} steps, which is the limit; let other jobs do parts of the work"
     if steps.size_bytes >= limits.job_step_bytes_max:
         return f"its steps have {limits.job_step_bytes_max} bytes, which is the limit; return less from them"
-    if state.spec_bytes >= 2 * limits.specs_bytes_max:
-        return "the masters have no room for more steps; delete jobs that have ended, then retry this one"
     return ""
 
 
@@ -159,7 +181,7 @@ def suspend_job(draft: Draft, command: SuspendJob) -> bool:
     if has_ended(draft.state, placement.uid, command.awaits, command.after):
         return False
     master = _master(draft, placement.uid)
-    draft.groups[placement.uid, MASTER_GROUP] = replace(master, held=True, awaits=command.awaits)
+    draft.groups[placement.uid, MASTER_GROUP] = replace(master, held=True, awaits=command.awaits, need=command.need)
     return True
 
 
@@ -185,8 +207,7 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
             f"job {job.id} can get at most {limits.job_signals_max} signals, and none once its steps and signals "
             f"have {limits.job_step_bytes_max // 2} bytes; start another job"
         )
-    if state.spec_bytes >= limits.specs_bytes_max:
-        raise ResourceExhausted("the masters have no room for more signals; delete jobs that have ended")
+    check_quota(state, job.spec.project, Need(RECORD_BYTES + len(command.data)), Level.RUNNING)
     signal = draft.signals[job.uid, command.token] = Signal(command.token, command.name, command.data)
     for step in steps.open_steps():
         if (step.spec.kind, step.spec.name) == (SIGNAL, command.name):

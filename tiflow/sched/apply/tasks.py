@@ -16,6 +16,7 @@ from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
+from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
 from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, GroupSpec, Millis, RetryPolicy
@@ -25,7 +26,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     """Apply a plan, and return the new placements. Stale parts of the plan are ignored."""
     state = draft.state
     running: dict[str, int] = {}
-    of_project: dict[str, int] = {}
+    free: dict[str, int] = {}  #: by project
     limits = _Limits(state)
     accepted = []
     for place in _with_uid(state, command):
@@ -39,14 +40,15 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
         constrained = (place.uid, place.group) in state.constrained
         if constrained and not limits.allow(executor, group, place.stop - place.start):
             continue
-        project = state.project(state.jobs[state.job_ids[place.uid]].spec.project)
-        has = of_project.get(project.name, state.usage_of(project.name).running) + place.stop - place.start
-        if 0 < project.slots_max < has:
+        project = state.jobs[state.job_ids[place.uid]].spec.project
+        if project not in free:
+            free[project] = free_slots(state, project)
+        if free[project] < place.stop - place.start:
             continue
         placement = _place(draft, group, place)
         if placement is not None:
             running[executor.uid] = taken
-            of_project[project.name] = has
+            free[project] -= place.stop - place.start
             if constrained:
                 limits.take(executor, group, place.stop - place.start)
             accepted.append(placement)
@@ -162,7 +164,7 @@ def block_tasks(draft: Draft, command: BlockTasks) -> None:
     most = blocked_max(draft.state, draft.state.executors[placement.executor])
     if more > 0 and draft.state.tasks_blocked.get(placement.executor, 0) + more > most:
         raise ResourceExhausted(f"at most {most} tasks of this executor can wait for other jobs at the same time")
-    _set_blocked(draft, placement, bits)
+    _set_blocked(draft, replace(placement, stalled=command.stalled), bits)
 
 
 def _set_blocked(draft: Draft, placement: Placement, bits: int) -> Placement:

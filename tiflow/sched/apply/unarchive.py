@@ -10,14 +10,16 @@ from msgspec.structs import astuple, replace
 
 from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.sched.apply.jobs import check_room, id_is_taken
-from tiflow.sched.state import bitsets
+from tiflow.sched.apply.jobs import id_is_taken
+from tiflow.sched.state import bitsets, result_table, step_table
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Ended, Saved
+from tiflow.sched.state.quota import GROUP_BYTES, Level, check_quota, job_bytes
 from tiflow.sched.state.result_table import numbered
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.steps import Need
 
 PART_BYTES, PART_RECORDS = 512 << 10, 500
 
@@ -48,6 +50,13 @@ def _parts(uid: int, archive: Tables, checkpoints: Sequence[Saved]) -> Iterator[
         yield UnarchiveJob(uid, row_numbers=tuple(part), rows=tuple(part.values()))
 
 
+def _size(part: UnarchiveJob) -> int:
+    """Return about how much memory the records of a part take."""
+    size = GROUP_BYTES * len(part.groups) + sum(len(saved.value) for saved in part.checkpoints)
+    size += result_table.size_of(part.rows) + sum(packed.size_bytes for packed in part.packed)
+    return size + sum(map(step_table.size_of, part.steps)) + sum(len(signal.data) for signal in part.signals)
+
+
 def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
     state, uid, job = draft.state, command.uid, command.job
     if uid in state.job_ids:
@@ -62,8 +71,8 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
         return
     if job.id in state.jobs:
         raise id_is_taken(job.id)
-    check_room(state, job.id, job.spec_bytes + job.added_bytes)
     draft.jobs[job.id], draft.unarchived = replace(job, unarchived=True), (*earlier, command)
+    check_quota(state, job.spec.project, Need(job_bytes(job) + sum(map(_size, draft.unarchived))), Level.SUBMITTED)
     for part in draft.unarchived:
         draft.groups.update(((uid, group.name), group) for group in part.groups)
         draft.results.update(((uid, number), row) for number, row in zip(part.row_numbers, part.rows, strict=True))

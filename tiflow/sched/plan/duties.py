@@ -2,17 +2,32 @@
 
 from collections.abc import Iterable, Sequence
 from heapq import nsmallest
+from itertools import islice
+from operator import add
 from typing import TypeVar
 
-from tiflow.sched.state.commands import AnyCommand, CancelJob, CloseGroups, EndTimers, ExpireExecutor, ExpireJob
+from msgspec.structs import astuple
+
+from tiflow.sched.state.commands import (
+    AnyCommand,
+    CancelJob,
+    CloseGroups,
+    EndTimers,
+    ExpireExecutor,
+    ExpireJob,
+    WakeJobs,
+)
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
-from tiflow.spec.model import Millis
+from tiflow.sched.state.quota import Level, shortage
+from tiflow.spec.model import MASTER_GROUP, Millis
+from tiflow.spec.steps import Need
 
 T = TypeVar("T", Millis, tuple[Millis, int])
 
 ORPHANS_AT_ONCE = 100
 TIMERS_AT_ONCE = 200
+NEEDS_AT_ONCE = 100  #: per project
 
 
 def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Iterable[int] = ()) -> list[AnyCommand]:
@@ -48,6 +63,20 @@ def due_timers(state: State, wall_ms: Millis) -> EndTimers | None:
     """Return the command for the steps of durable jobs whose time is over; None: there are none."""
     steps = tuple((uid, number) for at_ms, uid, number in state.steps.timers[:TIMERS_AT_ONCE] if at_ms <= wall_ms)
     return EndTimers(steps) if steps else None
+
+
+def due_wakes(state: State) -> WakeJobs | None:
+    """Return the command for the durable jobs that wait for room, as many as fit together; None: none fits."""
+    woken = []
+    for project, uids in state.in_need.items():
+        taken = Need()
+        for uid in islice(uids, NEEDS_AT_ONCE):
+            need = state.groups[uid, MASTER_GROUP].need or Need()
+            both = Need(*map(add, astuple(taken), astuple(need)))
+            if not shortage(state, project, both, Level.ADDED):
+                taken = both
+                woken.append(uid)
+    return WakeJobs(tuple(woken)) if woken else None
 
 
 def recalled(state: State, now_ms: Millis) -> dict[str, tuple[int, ...]]:

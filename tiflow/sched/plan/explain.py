@@ -27,6 +27,7 @@ from tiflow.sched.state.commands import SubmitJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import APART_MS, Executor, Group, Job
+from tiflow.sched.state.quota import Level, shortage, why_stopped
 from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
 from tiflow.spec.model import Millis, Selector
 from tiflow.spec.selectors import selects, show
@@ -59,7 +60,27 @@ def explain(
     if others:  # first, because these may be stuck
         yield from _explain_placing(state, others, now_ms, targets, depth, keys)
     for group in for_steps.values():
-        yield _explain_step(state, group)
+        if group.need and (reason := shortage(state, job.spec.project, group.need, Level.ADDED)):
+            yield explain_no_room(group, reason)
+        else:
+            yield _explain_step(state, group)
+
+
+def explain_no_room(group: Group, reason: str) -> Explanation:
+    """Describe a job or a running task that continues when there is room for what it adds."""
+    return Explanation(
+        group.name,
+        waiting=0,
+        total=group.count,
+        held=reason,
+        executors=0,
+        filters=(),
+        candidates=0,
+        summary=f"waits for room: {reason}",
+        cause="room",
+        reason=reason,
+        waits_for="room",
+    )
 
 
 class _Obstacle(NamedTuple):
@@ -108,6 +129,7 @@ def with_job(state: State, command: SubmitJob) -> State:
         "loads",
         "projects",
         "usage",
+        "memory_bytes",
     ):
         setattr(scratch, table, getattr(state, table))
     return scratch
@@ -215,6 +237,8 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     if earlier := recomputed_input(job, group, state.groups):
         return _Obstacle("dependency", f"after {earlier}, whose lost output files are computed again")
     project = state.project(job.spec.project)
+    if text := why_stopped(state, project.name):
+        return _Obstacle("room", text, "room")
     if 0 < project.slots_max <= state.usage_of(project.name).running:
         text = f"project {project.name} has reached its quota of {project.slots_max} slots"
         return _Obstacle("quota", text, f"project quota ({project.slots_max} slots)")

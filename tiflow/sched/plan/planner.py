@@ -46,6 +46,7 @@ from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Job, Retry, group_spec
+from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import GroupSpec, Millis
@@ -270,9 +271,7 @@ class _Planner:
         return names[first:] + names[:first]
 
     def _quota(self, project: str) -> int:
-        slots_max = self._state.project(project).slots_max
-        taken = self._state.usage_of(project).running + self._taken.get(project, 0)
-        return max(0, slots_max - taken) if slots_max else UNLIMITED
+        return max(0, free_slots(self._state, project) - self._taken.get(project, 0))
 
     def _sample(self, queue: list[int]) -> Sequence[int]:
         queues = sum(map(len, self._state.queues.values()))

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeAlias
 from tiflow.sched.plan.candidates import kind_of
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Job
+from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
 from tiflow.spec.selectors import selects
@@ -130,9 +131,7 @@ class Demands:
                 tally.apart = max(tally.apart, ceil(apart[together] / most))
 
     def _quota(self, project: str) -> int:
-        slots_max = self._state.project(project).slots_max
-        taken = self._state.usage_of(project).running + self._counted[project]
-        return max(0, slots_max - taken) if slots_max else UNLIMITED
+        return max(0, free_slots(self._state, project) - self._counted[project])
 
     def _choose(self, spec: GroupSpec) -> _Tally | None:
         """Return the group that grows for such tasks; None if they fit none."""

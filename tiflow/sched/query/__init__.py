@@ -5,7 +5,6 @@ The state stores tasks as cursors, ranges and bit sets. These modules turn that 
 - `tasks` returns the state of a task, lists tasks as ranges, and reads result rows.
 - `grid` returns the states of many tasks at once, for the task grid of the dashboard.
 - `members` lists the members of a long-running job.
-- `project_share` checks how much of the masters' room for jobs, specs and schedules one project may fill.
 
 They work on the live state, and on the copy of a single job that the archive returns. `tiflow.master.views` converts
 their answers to the public types.

@@ -1,5 +1,6 @@
 """Checks the invariants of a state, for tests and the simulator. O(n)."""
 
+from collections import Counter
 from collections.abc import Iterable
 
 from msgspec import msgpack
@@ -21,6 +22,7 @@ from tiflow.sched.state.model import (
     group_spec,
     job_state,
 )
+from tiflow.sched.state.result_table import size_of, unpack
 from tiflow.sched.state.room import blocked_max, room_max
 from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.spec.model import MASTER_GROUP
@@ -88,6 +90,7 @@ def _check_steps(state: State, job: Job) -> None:
     orders = [step.order for step in steps.steps.values()]
     assert orders == sorted(set(orders)), job
     assert master.held == bool(master.awaits), master
+    assert master.awaits or master.need is None, master
     assert master.awaits in (0, ANY, *steps.open), master
     assert job.closed or master.running or master.waiting, master
     for step in steps.open_steps():
@@ -180,7 +183,6 @@ def _check_schedule(state: State, schedule: Schedule) -> None:
 
 
 def _check_tables(state: State) -> None:
-    assert sum(bool(job.token) for job in state.jobs.values()) <= state.limits.jobs_max  # without follow-ups
     assert len(state.executors) - len(state.dead) <= state.limits.executors_max
     assert len(state.dead) <= state.limits.executors_dead_max
     assert len(state.deleted) <= state.limits.deleted_max
@@ -188,7 +190,9 @@ def _check_tables(state: State) -> None:
     assert all(name == drain.name and drain.mod_revision <= state.revision for name, drain in state.drains.items())
     assert len(state.failures) <= state.limits.failures_max
     assert all(name == failures.name for name, failures in state.failures.items())
-    assert len(state.schedules) <= state.limits.schedules_max
+    schedules = Counter(schedule.spec.project for schedule in state.schedules.values())
+    assert max(schedules.values(), default=0) <= state.limits.schedules_max
+    assert all(packed.size_bytes == size_of(unpack(packed)) for packed in state.results.packed.values())
     assert len(state.projects) <= state.limits.projects_max
     assert all(name == project.name for name, project in state.projects.items())
     assert len(state.groups) == sum(len(state.groups_of(job)) for job in state.jobs.values())
@@ -213,10 +217,21 @@ def _check_order(records: Iterable[Job | Executor | Deleted]) -> None:
 
 
 def _check_indexes(state: State) -> None:
-    """Check that the indexes equal those of a replica that starts from a snapshot, in the same order where needed."""
+    """Check that the indexes equal those of a replica that starts from a snapshot, in the same order where
+    needed. That replica recounts the usage of each project."""
     fresh = State()
     fresh.now_ms = state.now_ms
-    for table in ("jobs", "groups", "placements", "retries", "results", *PLAIN_TABLES):
+    for table in (
+        "jobs",
+        "groups",
+        "placements",
+        "ended",
+        "retries",
+        "results",
+        "checkpoints",
+        "access",
+        *PLAIN_TABLES,
+    ):
         setattr(fresh, table, getattr(state, table))
     for job_uid, job in state.steps.jobs.items():
         for number, step in job.steps.items():
@@ -231,10 +246,10 @@ def _check_indexes(state: State) -> None:
         "job_ids",
         "summary",
         "summary_of",
-        "spec_bytes_of",
+        "in_need",
         "schedule_of",
         "with_client",
-        "spec_bytes",
+        "memory_bytes",
         "attempt_log_chars",
         "names",
         "of_job",

@@ -17,6 +17,6 @@ How it changes:
 
 `snapshot` encodes the values and tables, but no indexes: they are rebuilt after a snapshot is loaded.
 
-Two helpers are shared with the layers above: `bitsets` for sets of tasks, and `room` for the free slots and
-resources of an executor.
+Three helpers are shared with the layers above: `bitsets` for sets of tasks, `room` for the free slots and resources
+of an executor, and `quota` for what a project uses and may use.
 """

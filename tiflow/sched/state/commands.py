@@ -42,7 +42,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
-from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
+from tiflow.spec.steps import NAME_CHARS_MAX, Need, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
 FORMAT: Final = 1
@@ -233,6 +233,7 @@ class SetProject(Record, frozen=True, tag=14):
     jobs_max: Quota = 0
     weight: Annotated[int, Between(1, WEIGHT_MAX)] = 1
     data_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
+    memory_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
 
 
 class DeleteProject(Record, frozen=True, tag=23):
@@ -492,6 +493,7 @@ class BlockTasks(Record, frozen=True, tag=31):
 
     placement: int
     tasks: tuple[int, ...]
+    stalled: bool = False  #: see `Placement`
 
 
 class AskOnce(Record, frozen=True, tag=29):
@@ -590,6 +592,13 @@ class SuspendJob(Record, frozen=True, tag=56):
     placement: int
     awaits: int
     after: int
+    need: Need | None = None
+
+
+class WakeJobs(Record, frozen=True, tag=66):
+    """Place the job masters of durable jobs again that have waited for room. Idempotent: others are ignored."""
+
+    uids: tuple[int, ...]
 
 
 class SendSignal(Record, frozen=True, tag=57):
@@ -664,6 +673,7 @@ AnyCommand: TypeAlias = (
     | SuspendJob
     | SendSignal
     | EndTimers
+    | WakeJobs
 )
 
 

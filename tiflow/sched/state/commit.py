@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from tiflow.sched.state import quota
 from tiflow.sched.state.attempt_log import add_steps, without_steps
+from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.draft import AttemptEvent, Draft
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
@@ -23,10 +25,12 @@ from tiflow.sched.state.model import (
     Failures,
     Group,
     Job,
+    JobEvents,
     JobState,
     Placement,
     Retry,
     Schedule,
+    Secret,
     Submission,
     TaskStep,
     job_state,
@@ -50,14 +54,16 @@ class State(Tables):
     def commit(self, draft: Draft) -> None:
         """Write the changes of a command, with its revision as `mod_revision`."""
         revision = self.revision = max(self.revision, draft.revision)
+        if draft.access.secrets is not self.access.secrets:
+            self._charge_secrets(self.access.secrets, draft.access.secrets)
         Values.__init__(self, *values_of(draft))
         self.unarchiving = draft.unarchiving
         for job in draft.jobs.values():
+            self._write_job(replace(job, mod_revision=revision))
             if draft.unarchived:
                 self._write_unarchived(draft, job)
-            self._write_job(replace(job, mod_revision=revision))
         for key in draft.closed:
-            self.retries.pop(key, None)
+            self._charge_job(key[0], -quota.ROW_BYTES * len(self.retries.pop(key, ())))
             self.due.pop(key, None)
             self.lost.pop(key, None)
         for (uid, name, index), retry in draft.retries.items():
@@ -71,13 +77,17 @@ class State(Tables):
         for uid, _ in draft.closed:
             if uid in self.of_job:
                 self.closing[uid] = None
+        for chunk in draft.ended:
+            if chunk not in self.ended:
+                self._charge_job(chunk[0], quota.CHUNK_BYTES)
         self.ended.update(draft.ended)
         if draft.job_steps or draft.signals:
             self._write_job_steps(draft)
         if draft.retried:
-            self.results.drop_failed(draft.retried, self.group_names[draft.retried])
+            self._charge_job(draft.retried, -self.results.drop_failed(draft.retried, self.group_names[draft.retried]))
         if draft.results:
-            self.results.write(draft.results)
+            for uid, more_bytes in self.results.write(draft.results).items():
+                self._charge_job(uid, more_bytes)
         if draft.dropped:
             for uid in dict(draft.dropped):
                 self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
@@ -102,7 +112,7 @@ class State(Tables):
             self.expired_total += 1
         self.archived += len(draft.archived)
         for change in draft.checkpoints:
-            self.checkpoints.write(change)
+            self._write_checkpoints(change)
         if draft.persisted or draft.pruned or draft.restored_from:
             self._write_persisted(draft)
         self._drop_passed_times()
@@ -118,9 +128,11 @@ class State(Tables):
             self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
 
     def _write_unarchived(self, draft: Draft, job: Job) -> None:
+        self._charge_checkpoints(job.uid, 1)  # those in files have stayed in the state
         for part in draft.unarchived:
             for packed in part.packed:
                 self.results.add_packed(packed)
+                self._charge_job(job.uid, packed.size_bytes)
             if part.attempt_log is not None:
                 self._write_attempt_log(part.attempt_log)
         self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
@@ -131,11 +143,11 @@ class State(Tables):
         self.job_ids[job.uid] = job.id
         self._count_job(job, _is_active(job) - _is_active(old))
         if old is None:
-            self._add_spec(job)
+            self._charge(job.spec.project, quota.job_bytes(job))
             if job.spec.durable:
                 share_parts(job.spec)
         else:
-            self._count_spec(job, job.spec_bytes + job.added_bytes - old.spec_bytes - old.added_bytes)
+            self._charge(job.spec.project, quota.job_bytes(job) - quota.job_bytes(old))
         self.finished.pop(job.uid, None)
         if job.ended_at_ms:
             self.finished[job.uid] = None
@@ -157,9 +169,9 @@ class State(Tables):
 
     def _write_job_steps(self, draft: Draft) -> None:
         for (uid, number), step in sorted(draft.job_steps.items(), key=lambda one: one[1].order if one[1] else 0):
-            self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write(uid, number, step))
+            self._charge_job(uid, self.steps.write(uid, number, step))
         for (uid, _), signal in draft.signals.items():
-            self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write_signal(uid, signal))
+            self._charge_job(uid, self.steps.write_signal(uid, signal))
 
     def _index_orphans(self, job: Job) -> None:
         jobs = [self.jobs[job.id]]
@@ -173,15 +185,45 @@ class State(Tables):
             else:
                 self.orphans.discard(one.uid)
 
-    def _add_spec(self, job: Job) -> None:
-        self._count_spec(job, job.spec_bytes + job.added_bytes)
+    def _charge(self, project: str, memory_bytes: int, file_bytes: int = 0) -> None:
+        """Change the account of a project. `quota.recount` must arrive at the same sums."""
+        if memory_bytes or file_bytes:
+            usage = self._account(project)
+            usage.memory_bytes += memory_bytes
+            usage.file_bytes += file_bytes
+            self.memory_bytes += memory_bytes
+            if not usage.memory_bytes:  # each job counts, so the other numbers are 0, too
+                del self.usage[project]
 
-    def _count_spec(self, owner: Job | Schedule, more_bytes: int) -> None:
-        if more_bytes:
-            self.spec_bytes += more_bytes
-            total = self.spec_bytes_of.pop(owner.spec.project, 0) + more_bytes
-            if total:
-                self.spec_bytes_of[owner.spec.project] = total
+    def _charge_job(self, uid: int, memory_bytes: int, file_bytes: int = 0) -> None:
+        self._charge(self._project_of(uid), memory_bytes, file_bytes)
+
+    def _charge_secrets(self, old: dict[str, Secret], new: dict[str, Secret]) -> None:
+        growth = quota.secret_bytes(new.values())
+        growth.subtract(quota.secret_bytes(old.values()))
+        for project, more_bytes in growth.items():
+            self._charge(project, more_bytes)
+
+    def _charge_events(self, old: JobEvents | None, new: JobEvents | None) -> None:
+        if record := old or new:
+            self._charge_job(record.uid, quota.events_bytes(new) - quota.events_bytes(old))
+
+    def _charge_checkpoints(self, uid: int, sign: int) -> None:
+        """The checkpoints of an archived job count for the archive instead."""
+        if uid in self.checkpoints.jobs and uid in self.job_ids:
+            memory_bytes, file_bytes = quota.checkpoint_bytes(self.checkpoints.jobs[uid])
+            self._charge_job(uid, sign * memory_bytes, sign * file_bytes)
+
+    def _write_checkpoints(self, change: CheckpointChange) -> None:
+        self._charge_checkpoints(change.uid, -1)
+        self.checkpoints.write(change)
+        self._charge_checkpoints(change.uid, 1)
+
+    def _project_of(self, uid: int) -> str:
+        return self.jobs[self.job_ids[uid]].spec.project
+
+    def _account(self, project: str) -> Usage:
+        return self.usage.get(project) or self.usage.setdefault(project, Usage())
 
     def _summarize(self, job: Job, state: JobState | None) -> None:
         if self.summary.states.get(job.uid) == state:
@@ -197,6 +239,7 @@ class State(Tables):
         self.groups[key] = group
         if old is None:
             self._index_group(key, group)
+            self._charge_job(group.uid, quota.GROUP_BYTES)
         self._update_usage(group, old)
         self._update_queue(group)
 
@@ -227,16 +270,19 @@ class State(Tables):
 
     def _index_schedule(self, old: Schedule | None, schedule: Schedule | None) -> None:
         if old is not None:
-            self._count_spec(old, -old.spec_bytes)
+            self._charge(old.spec.project, -quota.JOB_BYTES - old.spec_bytes)
             for uid in old.runs:
                 self.schedule_of.pop(uid, None)
             if time := _fire_time(old):
                 del self.fires[bisect_left(self.fires, time)]
         if schedule is not None:
-            self._count_spec(schedule, schedule.spec_bytes)
-            self.schedule_of.update(dict.fromkeys(schedule.runs, schedule.name))
-            if time := _fire_time(schedule):
-                insort(self.fires, time)
+            self._charge(schedule.spec.project, quota.JOB_BYTES + schedule.spec_bytes)
+            self._index_runs_and_time(schedule)
+
+    def _index_runs_and_time(self, schedule: Schedule) -> None:
+        self.schedule_of.update(dict.fromkeys(schedule.runs, schedule.name))
+        if time := _fire_time(schedule):
+            insort(self.fires, time)
 
     def _log_attempts(self, events: list[AttemptEvent]) -> None:
         """Append events to the attempt logs of their jobs, and drop the oldest logs if all are too large."""
@@ -286,6 +332,8 @@ class State(Tables):
             blocked -= old.blocked.bit_count()
         if change or blocked:
             self._count_tasks(row, change, blocked)
+        if stalled := _stalled(placement) - _stalled(old):
+            self._account(self._project_of(row.uid)).stalled += stalled
         if placement is None:
             del self.placements[id]
             _remove(self.on_executor, row.executor, id)
@@ -327,7 +375,9 @@ class State(Tables):
 
     def _write_retry(self, key: GroupKey, index: int, retry: Retry | None) -> None:
         if retry is not None:
-            self.retries.setdefault(key, {})[index] = retry
+            if index not in self.retries.setdefault(key, {}):
+                self._charge_job(key[0], quota.ROW_BYTES)
+            self.retries[key][index] = retry
             if retry.lost_on:
                 self.lost.setdefault(key, {})[index] = None
             heappush(self.due.setdefault(key, []), (retry.due_at_ms, index))
@@ -336,6 +386,7 @@ class State(Tables):
         rows = self.retries.get(key)
         if rows is None or index not in rows:
             return
+        self._charge_job(key[0], -quota.ROW_BYTES)
         if rows.pop(index).lost_on:
             _remove(self.lost, key, index)
         if not rows:
@@ -374,26 +425,20 @@ class State(Tables):
             waiting -= old.queued
             running -= old.running - old.blocked
         if waiting or running:
-            self._change_usage(self.jobs[self.job_ids[group.uid]].spec.project, waiting=waiting, running=running)
+            usage = self._account(self._project_of(group.uid))
+            usage.waiting += waiting
+            usage.running += running
+        if _is_in_need(group) and not _is_in_need(old):
+            self.in_need.setdefault(self._project_of(group.uid), {})[group.uid] = None
+        elif _is_in_need(old) and not _is_in_need(group):
+            _remove(self.in_need, self._project_of(group.uid), group.uid)
 
     def _count_job(self, job: Job, change: int) -> None:
-        if not change:
-            return
-        if job.spec.groups and job.spec.groups[0].cause:
-            self.usage.setdefault(job.spec.project, Usage()).follow_ups += change
-        self._change_usage(job.spec.project, jobs=change)
-
-    def _change_usage(self, project: str, *, jobs: int = 0, waiting: int = 0, running: int = 0) -> None:
-        if not (jobs or waiting or running):
-            return
-        usage = self.usage.get(project)
-        if usage is None:
-            usage = self.usage[project] = Usage()
-        usage.jobs += jobs
-        usage.waiting += waiting
-        usage.running += running
-        if not (usage.jobs or usage.waiting or usage.running):
-            del self.usage[project]
+        if change:
+            usage = self._account(job.spec.project)
+            usage.jobs += change
+            if job.spec.groups and job.spec.groups[0].cause:
+                usage.follow_ups += change
 
     def _update_queue(self, group: Group) -> None:
         """Update `queues` and `waiting` for the new version of a group."""
@@ -427,7 +472,7 @@ class State(Tables):
 
     def _drop_groups(self, uid: int, names: list[str]) -> None:
         """Delete ended groups of a job, and their rows."""
-        self.results.drop(uid, names)
+        size_bytes = self.results.drop(uid, names) + quota.GROUP_BYTES * len(names)
         for name in names:
             group = self.groups.pop((uid, name))
             self.constrained.pop((uid, name), None)
@@ -435,17 +480,19 @@ class State(Tables):
             if not self.group_names[uid]:
                 del self.group_names[uid]
             for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
-                self.ended.pop((uid, name, chunk), None)
+                if self.ended.pop((uid, name, chunk), None) is not None:
+                    size_bytes += quota.CHUNK_BYTES
+        self._charge_job(uid, -size_bytes)
 
     def _remove_job(self, job: Job) -> None:
         self._drop_groups(job.uid, list(self.group_names.get(job.uid, ())))
         self.with_client.pop(job.uid, None)
-        known = self.jobs[job.id]
-        self._count_spec(known, self.steps.remove(job.uid) - known.spec_bytes - known.added_bytes)
+        self._write_row("events", job.uid, None)
+        self._charge_checkpoints(job.uid, -1)
+        self._charge_job(job.uid, self.steps.remove(job.uid) - quota.job_bytes(self.jobs[job.id]))
         del self.jobs[job.id], self.job_ids[job.uid]
         self._summarize(job, None)
         self.finished.pop(job.uid, None)
-        self.events.pop(job.uid, None)
         self._write_row("attempt_logs", job.uid, None)
 
     def _note_deletion(self, job_id: str, uid: int) -> None:
@@ -481,6 +528,7 @@ class State(Tables):
             self.on_executor.setdefault(placement.executor, {})[id] = None
             self.of_job.setdefault(placement.uid, {})[id] = None
             self._count_tasks(placement, placement.left.bit_count(), placement.blocked.bit_count())
+            self._account(self._project_of(placement.uid)).stalled += _stalled(placement)
         self.due = {key: _heap(rows) for key, rows in self.retries.items()}
         for key, rows in self.retries.items():
             if lost := {index: None for index, retry in rows.items() if retry.lost_on}:
@@ -494,12 +542,12 @@ class State(Tables):
         for job in in_order:
             self._index_state(job)
             self._count_job(job, _is_active(job))
-            self._add_spec(job)
             if job.spec.durable:
-                self._count_spec(job, self.steps.of(job.uid).size_bytes)
                 self._index_orphans(job)
         for schedule in self.schedules.values():
-            self._index_schedule(None, schedule)
+            self._index_runs_and_time(schedule)
+        for project, memory_bytes, file_bytes in quota.recount(self):
+            self._charge(project, memory_bytes, file_bytes)
         self.attempt_log_chars = sum(attempt_log.chars for attempt_log in self.attempt_logs.values())
         for group in self.groups.values():
             self._update_usage(group, None)
@@ -513,6 +561,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "failures": State._limit_failures,
     "schedules": State._index_schedule,
     "submissions": State._limit_submissions,
+    "events": State._charge_events,
     "attempt_logs": State._count_attempt_log,
 }
 
@@ -534,6 +583,14 @@ def _remove(index: dict[_Key, dict[int, None]], key: _Key, id: int) -> None:
 
 def _is_active(job: Job | None) -> bool:
     return job is not None and not job.ended_at_ms
+
+
+def _is_in_need(group: Group | None) -> bool:
+    return group is not None and group.need is not None and not group.closed
+
+
+def _stalled(placement: Placement | None) -> int:
+    return placement.blocked.bit_count() if placement is not None and placement.stalled else 0
 
 
 def _fire_time(schedule: Schedule) -> tuple[Millis, str] | None:

@@ -23,7 +23,7 @@ def next_digest(state: State, draft: Draft | None) -> int:
     numbers: list[int] = [
         state.revision,
         state.next_placement,
-        state.spec_bytes,
+        state.memory_bytes,
         state.attempt_log_chars,
         len(state.jobs),
         len(state.placements),

@@ -11,15 +11,19 @@ from tiflow.spec.record import Record
 class ClusterLimits(Record, frozen=True):
     """The limits of a cluster. Lowering one does not affect existing records."""
 
-    jobs_max: int = 100_000
-    specs_bytes_max: int = 512 << 20  #: specs of all jobs, of groups that were added to them, and of schedules
+    # The leader takes these three from its settings; see `quota`
+    memory_bytes_max: int = 4 << 30  #: of all projects together
+    project_memory_bytes: int = 512 << 20  #: the quota of a project that has none of its own, except `default`
+    project_data_bytes: int = 8 << 30  #: the same for data, also of `default`
+    stalled_max: int = 16  #: a project gets no placements while this many of its tasks wait for room
+
     submit_window_ms: int = 24 * 3_600_000  #: a submission with an older token is rejected
     clock_slack_ms: int = 3_600_000  #: how far the clock of a client, which stamps tokens, may be ahead
     deleted_max: int = 100_000  #: notes of deleted jobs; the oldest are dropped first
     clients_max: int = 50_000  #: whose last submission is stored; the oldest are dropped first
     archived_ids_max: int = 50_000  #: see `ArchivedJobs.uids`
     projects_max: int = 1_000
-    schedules_max: int = 1_000
+    schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: active runs per schedule
 
     pool_groups_max: int = 1_000  #: groups of an open job at the same time, without dropped ones
@@ -54,13 +58,12 @@ class ClusterLimits(Record, frozen=True):
     #: failed tasks of a job that can be retried; the result row of each of them is deleted
     retried_failures_max: int = 200_000
 
-    #: limits of the checkpoints that the masters store: of one job, and of all jobs that are not archived
+    #: limits of the checkpoints that the masters store for one job
     job_checkpoints_max: int = 10_000
     job_checkpoint_bytes_max: int = 4 << 30
     job_fences_max: int = 2_000
-    checkpoints_max: int = 1_000_000
 
-    #: limits of a durable job. Steps and signals also count as specs
+    #: limits of a durable job
     job_steps_max: int = 50_000
     job_step_bytes_max: int = 64 << 20
     job_signals_max: int = 20_000
@@ -69,7 +72,7 @@ class ClusterLimits(Record, frozen=True):
     tokens_max: int = 5_000
     tokens_kept_ms: int = 3_600_000  #: how long an expired or revoked token is kept, at least
     revoked_names_max: int = 50_000
-    secrets_max: int = 5_000
+    secrets_max: int = 5_000  #: per project, as is their size
     secrets_bytes_max: int = 4 << 20
     open_join_ms: int = 3_600_000  #: how long a new cluster can be joined without a token
     open_join_executors_max: int = 256

@@ -21,6 +21,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
+from tiflow.spec.steps import Need
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -196,6 +197,7 @@ class Group(Record, frozen=True):
     #: in a durable job: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
     steps: tuple[int, ...] = ()
     awaits: int = 0  #: the step for which the job master of a durable job is held, or ANY
+    need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
 
     @property
     def waiting(self) -> int:
@@ -262,6 +264,7 @@ class Placement(Record, frozen=True):
     placed_at_ms: Millis = 0
     revoked: int = 0  #: bit set, a subset of `left`: tasks that are being canceled (CancelTasks)
     blocked: int = 0  #: bit set, a subset of `left`: tasks that wait for other jobs and hold no slot (BlockTasks)
+    stalled: bool = False  #: whether the blocked tasks wait for room for their values instead
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""
@@ -302,8 +305,8 @@ class Project(Record, frozen=True):
     jobs_max: int = 0  #: jobs that have not ended; a submission beyond it is rejected
     weight: int = 1  #: share of the slots, relative to other projects
     mod_revision: int = 0
-    #: needed blobs, without copies; the leader enforces it. 0: `data.quota` of the masters
-    data_bytes_max: int = 0
+    data_bytes_max: int = 0  #: needed blobs without copies, and files of checkpoints; 0: `data.quota` of the masters
+    memory_bytes_max: int = 0  #: its records in the state; 0: see `quota.memory_quota`
 
 
 class ArchivedJob(Record, frozen=True):
@@ -512,6 +515,8 @@ class PackedRows(Record, frozen=True):
     data: bytes  #: msgpack of the rows
     failed: int = 0  #: number of failed rows. With 0, those in `data` were deleted
     failed_groups: tuple[str, ...] = ()  #: those of `groups` that have no other rows here
+    size_bytes: int = 0  #: see `result_table.size_of`
+    failed_bytes: int = 0  #: the same for the failed rows
 
 
 class Progress(Record, frozen=True):

@@ -67,16 +67,12 @@ class ResultTable(Mapping[RowKey, ResultRow]):
                 if row.group == group and (not failed_only or row.outcome == "failed"):
                     yield number, row
 
-    def size(self) -> int:
-        """Return the approximate size of all rows in bytes. O(blocks)."""
-        return sum(len(packed.data) for packed in self.packed.values()) + sum(map(size_of, self.plain.values()))
-
     def sizes(self) -> Iterator[tuple[int, int]]:
-        """Yield job uid and approximate size in bytes of each block. The table may change in between."""
-        for packed in list(self.packed.values()):
-            yield packed.uid, len(packed.data)
-        for key in list(self.plain):
-            yield key[0], size_of(self.plain.get(key, ()))
+        """Yield job uid and approximate size in bytes of each block."""
+        for packed in self.packed.values():
+            yield packed.uid, packed.size_bytes
+        for (uid, _), rows in self.plain.items():
+            yield uid, size_of(rows)
 
     def copy_of(self, uid: int, groups: Iterable[str], from_row: int = 0) -> "ResultTable":
         """Return a table with the blocks of one job, which has these groups, from that of `from_row` on."""
@@ -97,8 +93,9 @@ class ResultTable(Mapping[RowKey, ResultRow]):
 
     # ---- writing
 
-    def write(self, changes: Mapping[RowKey, ResultRow | None]) -> None:
-        """Add, replace or (None) delete rows."""
+    def write(self, changes: Mapping[RowKey, ResultRow | None]) -> dict[int, int]:
+        """Add, replace or (None) delete rows. Return by how many bytes each job has grown, by uid."""
+        growth: dict[int, int] = {}
         blocks: dict[BlockKey, list[ResultRow | None]] = {}
         for (uid, number), row in changes.items():
             block, at = divmod(number, BLOCK_ROWS)
@@ -107,12 +104,14 @@ class ResultTable(Mapping[RowKey, ResultRow]):
             rows += [None] * (at + 1 - len(rows))
             old, rows[at] = rows[at], row
             self._count += (row is not None) - (old is not None)
+            growth[uid] = growth.get(uid, 0) + _size(row) - _size(old)
             if row is not None:
                 self.blocks_of.setdefault((uid, row.group), {})[block] = None
             elif old is not None and not any(other and other.group == old.group for other in rows):
                 self._unlist(uid, old.group, block)
         for key, rows in blocks.items():
             self._store(key, tuple(rows))
+        return growth
 
     def add_packed(self, packed: PackedRows) -> None:
         """Add a block that the table does not have."""
@@ -121,33 +120,39 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         for group in packed.groups:
             self.blocks_of.setdefault((packed.uid, group), {})[packed.block] = None
 
-    def drop(self, uid: int, groups: Iterable[str]) -> None:
-        """Delete the rows of these groups of a job."""
-        names = set(groups)
+    def drop(self, uid: int, groups: Iterable[str]) -> int:
+        """Delete the rows of these groups of a job. Return their size."""
+        names, size_bytes = set(groups), 0
         for block in sorted({block for name in names for block in self.blocks_of.pop((uid, name), ())}):
             if (packed := self.packed.get(key := (uid, block))) and names.issuperset(packed.groups):
                 self._count -= self.packed.pop(key).count
+                size_bytes += packed.size_bytes
             else:
                 old = self._block(key)
                 rows = tuple([row if row and row.group not in names else None for row in old])
                 self._count += _count(rows) - _count(old)
+                size_bytes += size_of(old) - size_of(rows)
                 self._store(key, rows)
+        return size_bytes
 
-    def drop_failed(self, uid: int, groups: Iterable[str]) -> None:
-        """Delete all failed rows of a job, which has these groups. No block is decoded."""
+    def drop_failed(self, uid: int, groups: Iterable[str]) -> int:
+        """Delete all failed rows of a job, which has these groups. Return their size. No block is decoded."""
+        size_bytes = 0
         for block in sorted({block for name in groups for block in self.blocks_of.get((uid, name), ())}):
             if (packed := self.packed.get(key := (uid, block))) is None:
-                self.write(
-                    {(uid, at): None for at, row in numbered(block, self.plain[key]) if row.outcome == "failed"}
-                )
+                failed = {(uid, at): None for at, row in numbered(block, self.plain[key]) if row.outcome == "failed"}
+                size_bytes -= self.write(failed).get(uid, 0)
             elif packed.failed:
                 self._count -= packed.failed
+                size_bytes += packed.failed_bytes
                 for group in packed.failed_groups:
                     self._unlist(uid, group, block)
                 if kept := tuple([group for group in packed.groups if group not in packed.failed_groups]):
-                    self.packed[key] = PackedRows(uid, block, packed.count - packed.failed, kept, packed.data)
+                    count, left_bytes = packed.count - packed.failed, packed.size_bytes - packed.failed_bytes
+                    self.packed[key] = PackedRows(uid, block, count, kept, packed.data, size_bytes=left_bytes)
                 else:
                     del self.packed[key]
+        return size_bytes
 
     def _unlist(self, uid: int, group: str, block: int) -> None:
         del self.blocks_of[uid, group][block]
@@ -163,10 +168,14 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         self.plain.pop(key, None)
         if len(rows) == BLOCK_ROWS and rows[-1]:
             groups = tuple({row.group: None for row in rows if row})
-            if len(groups) <= PACKED_GROUPS_MAX and size_of(rows) <= PACKED_BYTES_MAX:
+            size_bytes = size_of(rows)
+            if len(groups) <= PACKED_GROUPS_MAX and size_bytes <= PACKED_BYTES_MAX:
                 others = [row.group for row in rows if row and row.outcome != "failed"]
-                count, failed_groups = _count(rows), tuple(group for group in groups if group not in others)
-                self.packed[key] = PackedRows(*key, count, groups, _encode(rows), count - len(others), failed_groups)
+                failed = [row for row in rows if row and row.outcome == "failed"]
+                failed_groups = tuple(group for group in groups if group not in others)
+                self.packed[key] = PackedRows(
+                    *key, _count(rows), groups, _encode(rows), len(failed), failed_groups, size_bytes, size_of(failed)
+                )
                 return
         if any(rows):
             self.plain[key] = rows
@@ -185,7 +194,11 @@ def numbered(block: int, rows: Rows) -> Iterator[tuple[int, ResultRow]]:
 
 def size_of(rows: Iterable[ResultRow | None]) -> int:
     """Return the approximate size of rows in bytes."""
-    return sum([ROW_BYTES + len(row.results) + len(row.error) for row in rows if row])
+    return sum(map(_size, rows))
+
+
+def _size(row: ResultRow | None) -> int:
+    return 0 if row is None else ROW_BYTES + len(row.results) + len(row.error)
 
 
 def _count(rows: Rows) -> int:

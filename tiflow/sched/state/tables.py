@@ -43,12 +43,15 @@ ChunkKey: TypeAlias = tuple[int, str, int]  #: job uid, group name, number of th
 
 
 class Usage(Struct):
-    """The jobs and tasks of a project."""
+    """The account of a project: what it uses of its quotas."""
 
     jobs: int = 0  #: jobs that have not ended
     waiting: int = 0  #: waiting tasks
     running: int = 0  #: running tasks that are not blocked
     follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
+    stalled: int = 0  #: blocked tasks that wait for room for their values
+    memory_bytes: int = 0  #: its records in the state, as `quota` counts them
+    file_bytes: int = 0  #: the checkpoints in files, of its jobs that are not archived
 
 
 class Summary(Struct):
@@ -225,9 +228,8 @@ class Tables(StateSchema):
         self.job_ids: dict[int, str] = {}  #: job id by uid, in any order
         self.summary = Summary()
         self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
-        self.spec_bytes_of: dict[str, int] = {}  #: `spec_bytes` by project; none is 0
-        #: size of the specs of all jobs, of groups that were added to them, of steps and of schedules
-        self.spec_bytes = 0
+        self.memory_bytes = 0  #: the sum of `Usage.memory_bytes`
+        self.in_need: dict[str, dict[int, None]] = {}  #: by project: uids of the durable jobs that wait for room
         self.attempt_log_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation

@@ -40,8 +40,7 @@ const edit = (project) =>
 const ofQuota = (used, quota) =>
   html`${number(used)}${quota > 0 && html`<span class="muted"> of ${number(quota)}</span>`}`;
 
-const dataOf = ({ data_bytes: used, data_quota_bytes: quota }) =>
-  html`${bytes(used)}${quota > 0 && html`<span class="muted"> of ${bytes(quota)}</span>`}`;
+const bytesOf = (used, quota) => html`${bytes(used)}<span class="muted"> of ${bytes(quota)}</span>`;
 
 const share = (tone, part, total) =>
   html`<${Meter} parts=${{ [tone]: part }} total=${total}>${percent(part, total)}<//>`;
@@ -62,7 +61,8 @@ function List({ projects }) {
     ["Running", "w3 number wrap", (one) => ofQuota(one.running, one.slots_max)],
     ["Waiting", "w3 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
     ["Jobs", "w2 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
-    ["Data", "w4 number wrap wide", dataOf],
+    ["Memory", "w3 number wrap wide", (one) => bytesOf(one.memory_bytes, one.memory_quota_bytes)],
+    ["Data", "w3 number wrap wide", (one) => bytesOf(one.data_bytes, one.data_quota_bytes)],
     ["Weight", "w1 number wide", (one) => one.weight],
     ["Share now", "w4 wide", (one) => share("run", one.running, running)],
     ["Fair share", "w4 wide", (one) => share("off", weightOf(one), weights)],

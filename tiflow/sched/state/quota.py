@@ -1,0 +1,198 @@
+"""The quotas of a project: what its records count, and the one check that all new work and data pass.
+
+`State.commit` charges each record to the `Usage` of its project, and `recount` computes the same sums from the
+tables. The constants here are a part of the format. Decision 56 has the reasons.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+
+from tiflow.base.terminal import size
+from tiflow.errors import ResourceExhausted
+from tiflow.sched.state.checkpoint_table import JobCheckpoints
+from tiflow.sched.state.model import Job, JobEvents, Secret
+from tiflow.sched.state.room import UNLIMITED
+from tiflow.sched.state.tables import Tables
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.steps import Need
+
+# What a record counts apart from its data: about the memory that it takes with its indexes
+JOB_BYTES = 10 << 10  #: also of a schedule
+GROUP_BYTES = 1 << 10
+CHUNK_BYTES = 1 << 10  #: an `Ended` row
+ROW_BYTES = 300  #: a retry, an event, a checkpoint, a fence or a secret
+
+
+class Level(IntEnum):
+    """How many eighths of its quota of memory a project may use after a change.
+
+    Work that is further along may use more. So a project that is full of new jobs still has room to finish them."""
+
+    SUBMITTED = 6  #: jobs, schedules and secrets from outside
+    ADDED = 7  #: the children, steps, calls and workers that a running job begins
+    RUNNING = 8  #: signals and checkpoints. Beyond this level, no task is placed
+    DONE = 9  #: what has happened already, such as the outcome of a step
+
+
+class QuotaExceeded(ResourceExhausted):
+    """The project has no room for `need` now."""
+
+    def __init__(self, message: str, need: Need, level: Level) -> None:
+        super().__init__(message)
+        self.need, self.level = need, level
+
+
+def check_quota(state: Tables, project: str, need: Need, level: Level, blob_bytes: int = 0) -> None:
+    """Raise QuotaExceeded if there is a `shortage`."""
+    if message := shortage(state, project, need, level, blob_bytes):
+        raise QuotaExceeded(message, need, level)
+
+
+def shortage(state: Tables, name: str, need: Need, level: Level, blob_bytes: int = 0) -> str:
+    """Return which quota of a project `need` would exceed, with the usage and the remedy; "": it fits.
+
+    Args:
+        blob_bytes: The size of the blobs that the project needs, which only the leader knows.
+    """
+    project, usage = state.project(name), state.usage_of(name)
+    jobs = usage.jobs - usage.follow_ups
+    if need.jobs and 0 < project.jobs_max < jobs + need.jobs:
+        return (
+            f"project {name}: {jobs} jobs have not ended, and its quota is {project.jobs_max} jobs; wait, or raise "
+            f"it with `tiflow project set {name} --jobs N`"
+        )
+    if need.tasks and 0 < project.tasks_max < usage.waiting + need.tasks:
+        return (
+            f"project {name}: {usage.waiting} tasks wait, this adds {need.tasks}, and its quota is "
+            f"{project.tasks_max} tasks; wait, or raise it with `tiflow project set {name} --tasks N`"
+        )
+    data_bytes = usage.file_bytes + blob_bytes
+    if need.data_bytes > 0 and data_bytes + need.data_bytes > data_quota(state, name):
+        remedy = "delete handles or ended jobs, wait for jobs to end, or raise the quota"
+        if need.data_bytes > data_quota(state, name):
+            remedy = "it can never fit, so raise the quota"
+        return (
+            f"project {name} may keep {size(data_quota(state, name))} of data in the cluster; it has "
+            f"{size(data_bytes)}, and this needs {size(need.data_bytes)} more; {remedy} with "
+            f"`tiflow project set {name} --data-max SIZE`"
+        )
+    if need.memory_bytes > 0 and usage.memory_bytes + need.memory_bytes > memory_quota(state, name) * level // 8:
+        return _memory_shortage(state, name, need.memory_bytes, level)
+    return ""
+
+
+def _memory_shortage(state: Tables, name: str, more_bytes: int, level: Level) -> str:
+    quota_bytes = memory_quota(state, name)
+    message = (
+        f"project {name} uses {size(state.usage_of(name).memory_bytes)} of the masters' memory, and its quota is "
+        f"{size(quota_bytes)}"
+    )
+    if level < Level.RUNNING:
+        message += f", of which new work may fill {size(quota_bytes * level // 8)}"
+    if more_bytes > 1:
+        message += f"; this needs {size(more_bytes)} more"
+    remedy = f"raise the quota with `tiflow project set {name} --memory-max SIZE`"
+    if quota_bytes < _own_memory_quota(state, name):
+        remedy = "raise [metadata] memory-max of the masters, which all projects share"
+    if more_bytes > quota_bytes * level // 8:
+        return f"{message}; it can never fit, so {remedy}"
+    return f"{message}; cancel some of its jobs or wait for their end, or {remedy}"
+
+
+def memory_quota(state: Tables, name: str) -> int:
+    """Return the quota of memory that applies to a project now.
+
+    The quotas of all projects may add up to more than the masters have. So they apply only within seven eighths of
+    `memory_bytes_max`, which no single project fills with its default quota. The last eighth is divided evenly, so
+    that each project can work whatever the others use, even a project that is created afterwards."""
+    eighth = state.limits.memory_bytes_max // 8
+    others_bytes = state.memory_bytes - state.usage_of(name).memory_bytes
+    projects = len(state.projects) + (DEFAULT_PROJECT not in state.projects)
+    return min(_own_memory_quota(state, name), max(7 * eighth - others_bytes, eighth // projects))
+
+
+def _own_memory_quota(state: Tables, name: str) -> int:
+    if given := state.project(name).memory_bytes_max:
+        return given
+    if name == DEFAULT_PROJECT:
+        return state.limits.memory_bytes_max // 8 * 5
+    return state.limits.project_memory_bytes
+
+
+def data_quota(state: Tables, name: str) -> int:
+    """Return the quota of a project for blobs and the files of checkpoints."""
+    return state.project(name).data_bytes_max or state.limits.project_data_bytes
+
+
+def memory_exhausted(state: Tables, name: str) -> str:
+    """Return why a project may run no more steps or tasks, whose outcomes would take memory; "": it may."""
+    return shortage(state, name, _ANYTHING, Level.RUNNING)
+
+
+_ANYTHING = Need(memory_bytes=1)
+
+
+def why_stopped(state: Tables, name: str) -> str:
+    """Return why no task of a project is placed until it has room again; "": its tasks are placed."""
+    if (stalled := state.usage_of(name).stalled) >= state.limits.stalled_max:
+        return f"{stalled} tasks of project {name} wait for room for their values; `tiflow status` shows why"
+    return memory_exhausted(state, name)
+
+
+def free_slots(state: Tables, name: str) -> int:
+    """Return how many more tasks of a project may be placed."""
+    if why_stopped(state, name):
+        return 0
+    slots_max = state.project(name).slots_max
+    return max(0, slots_max - state.usage_of(name).running) if slots_max else UNLIMITED
+
+
+# ---- what records count
+
+
+def job_bytes(job: Job) -> int:
+    return JOB_BYTES + job.spec_bytes + job.added_bytes
+
+
+def events_bytes(record: JobEvents | None) -> int:
+    if record is None:
+        return 0
+    return sum([ROW_BYTES + len(event.detail) for event in record.events])
+
+
+def checkpoint_bytes(checkpoints: JobCheckpoints) -> tuple[int, int]:
+    """Return the bytes of the checkpoints of a job in memory, and in files."""
+    rows = len(checkpoints.values) + len(checkpoints.fences)
+    return ROW_BYTES * rows + checkpoints.inline_bytes, checkpoints.bytes - checkpoints.inline_bytes
+
+
+def secret_bytes(secrets: Iterable[Secret]) -> Counter[str]:
+    """Return the bytes of secrets by project."""
+    sums = Counter[str]()
+    for secret in secrets:
+        sums[secret.name.partition("/")[0]] += ROW_BYTES + len(secret.sealed)
+    return sums
+
+
+def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
+    """Yield a project, bytes in memory and bytes in files for all records, without using the accounts. O(n)."""
+    rows = Counter[int]()
+    for uid, size_bytes in state.results.sizes():
+        rows[uid] += size_bytes
+    for (uid, _), retries in state.retries.items():
+        rows[uid] += ROW_BYTES * len(retries)
+    for uid, _ in state.groups:
+        rows[uid] += GROUP_BYTES
+    for uid, _, _ in state.ended:
+        rows[uid] += CHUNK_BYTES
+    for uid, steps in state.steps.jobs.items():
+        rows[uid] += steps.size_bytes
+    for job in state.jobs.values():
+        yield job.spec.project, job_bytes(job) + rows[job.uid] + events_bytes(state.events.get(job.uid)), 0
+        if job.uid in state.checkpoints.jobs:
+            yield job.spec.project, *checkpoint_bytes(state.checkpoints.jobs[job.uid])
+    for schedule in state.schedules.values():
+        yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes, 0
+    for project, size_bytes in secret_bytes(state.access.secrets.values()).items():
+        yield project, size_bytes, 0
