@@ -20,9 +20,9 @@ from tests.sim.raft.world import Trace
 from tiflow.client.durable import specs
 from tiflow.client.durable.data import Arguments
 from tiflow.config.master import MasterConfig
-from tiflow.config.security import MasterSecurity
 from tiflow.errors import Internal
 from tiflow.exec.run.step_calls import StepCalls
+from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
 from tiflow.rpc import tiflow_pb2 as pb
@@ -39,7 +39,7 @@ from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobS
 from tiflow.spec.python import calls
 from tiflow.spec.steps import SIGNAL
 
-CONFIG = MasterConfig(security=MasterSecurity(project_share=1.0))
+CONFIG = MasterConfig()
 EXECUTORS = ("e1", "e2")
 SETTLE_EVENTS_MAX = 50_000
 EXCLUDED_S = 600  #: the longest time for which an executor gets no tasks after crashes
@@ -142,7 +142,7 @@ class World:
         term = SimpleNamespace(
             machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
         )
-        self.requests = StepRequests(term, self._watchers)  # type: ignore[arg-type]
+        self.requests = StepRequests(term, self._watchers, Waits("", self.loop.time))  # type: ignore[arg-type]
         self._checked = (0, 0)
         for name in EXECUTORS:
             self.connect(name)

@@ -92,7 +92,7 @@ class Callers:
 
 @pytest.fixture(scope="module")
 def callers() -> Iterator[Callers]:
-    config = {"metadata": {"retention": "0s"}, "security": {"project-share": 0.005}}
+    config = {"metadata": {"retention": "0s"}}
     patch = "from tiflow.master.api import job_list; job_list.SEARCHED_MAX = 2"
     patches = dict.fromkeys(("m1", "m2", "m3"), patch)
     with (
@@ -248,22 +248,20 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
 def test_a_project_cannot_fill_the_masters(callers: Callers):
     callers.admin.projects.set("greedy")
     greedy = callers.client(callers.token("submitter", "greedy"))
-    for number in range(5):
-        greedy._masters.call(schedule(f"greedy-{number}", "greedy"))
-    with pytest.raises(tiflow.ResourceExhausted, match="5 schedules"):
-        greedy._masters.call(schedule("more", "greedy"))
     before = callers.admin.cluster_status().archived
     greedy.run_command(["true"], id="archived", selectors=["never"]).cancel()
     eventually(lambda: callers.admin.cluster_status().archived > before)
     greedy.run_command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
+    callers.admin.projects.set("greedy", memory_max=3_000_000)
 
-    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
-        greedy.run_command(["true"])
-    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
-        eventually(lambda: greedy.retry("archived") and not greedy.cancel("archived"))
-    team = callers.admin.run_job("fake", project="greedy", selectors=["never"])
-    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
-        callers.client(callers.certificate(named("m1")))._masters.call(api.StartWorkers(team.uid, 1, GROUP))
+    for add in (
+        lambda: greedy.run_command(["true"]),
+        lambda: greedy._masters.call(schedule("more", "greedy")),
+        lambda: greedy.retry("archived"),
+        lambda: callers.admin.run_job("fake", project="greedy"),
+    ):
+        with pytest.raises(tiflow.ResourceExhausted, match="tiflow project set greedy --memory-max"):
+            add()
     assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "Finished"
 
 

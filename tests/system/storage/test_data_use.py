@@ -60,4 +60,4 @@ def test_data_attracts_tasks_is_counted_and_is_reported_when_its_holders_are_dow
     for name in cluster.executors:
         cluster.restart(name)
     eventually(lambda: not [one for one in client.overview().problems if one.kind == "data"])
-    assert client.projects.set("default", data_max=0).data_quota_bytes == 32 << 30
+    assert client.projects.set("default", data_max=0).data_quota_bytes == 8 << 30

@@ -397,6 +397,22 @@ def test_an_unhealthy_agent_releases_waiting_tasks_and_starts_none_until_it_is_h
     assert run.assignment.placement == 3
 
 
+def test_a_task_that_waits_for_room_has_no_time_limit_and_the_backlog_of_its_project_is_released():
+    agent = leased(until=100.0)
+    backlog = [assignment(2, 1, project="full"), assignment(3, 1, project="other")]
+    (run,) = agent.assign([assignment(1, 3, project="full", timeout_ms=1_000), *backlog], now=0.0)
+    position = {0: (run.number, 0, 0.0)}
+
+    (other,) = agent.block([(1, 0)], now=0.0, stalled={1})
+
+    assert other.assignment.project == "other"
+    assert reports(agent) == [("released", 1, 1, 3), ("released", 2, 0, 1)]
+    assert agent.tick(position, now=50.0) == []
+    agent.block([], now=50.0)
+    assert agent.tick(position, now=50.9) == []
+    assert agent.tick(position, now=51.0) == [Kill(0)]
+
+
 def test_a_blocked_task_lets_another_batch_run_and_gives_up_the_rest_of_its_own():
     agent = leased()
     (run,) = agent.assign([assignment(1, 9)], now=0.0)

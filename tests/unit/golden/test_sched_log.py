@@ -84,6 +84,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
     UseToken,
+    WakeJobs,
     WriteCheckpoints,
     decode_entry,
     encode_entry,
@@ -127,7 +128,7 @@ from tiflow.spec.model import (
     Selector,
 )
 from tiflow.spec.record import Record
-from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Outcome, StepSpec
+from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head
 STORED = (Head, Job, Group, Placement, Ended, Retry, ResultRow, *(table.record for table in PLAIN_TABLES.values()))
@@ -294,7 +295,7 @@ class Recorder:
         self.use_tokens()
         self.use_follow_ups()
         self.use_durable_jobs()
-        self.propose(SetProject("large", data_bytes_max=1 << 40))
+        self.propose(SetProject("large", data_bytes_max=1 << 40, memory_bytes_max=1 << 30))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
             self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))
@@ -336,7 +337,7 @@ class Recorder:
             TaskEvent(placement.id, 2, 3, "failed", error="no such function", final=True),
         )
         self.propose(
-            BlockTasks(placement.id, (3,)),
+            BlockTasks(placement.id, (3,), stalled=True),
             TaskEvents(executor.uid, executor.incarnation, events),
             RerunLost(job.uid, 0, 1, missing=True),
             RerunLost(job.uid, 0, 0, files_stop=2),
@@ -622,7 +623,9 @@ class Recorder:
             SendSignal("durable", 0, "two", "go", b"\x02"),
         ):
             self.propose(command, command)
-        self.propose(SuspendJob(own, ANY, state.steps.of(uid).order))
+        suspend = SuspendJob(own, ANY, state.steps.of(uid).order, Need(1, 2, 3, 4))
+        self.propose(suspend)
+        self.propose(WakeJobs((uid,)), suspend)
         self.propose(due_timers(state, self.now_ms) or EndTimers(()))
         for index in (0, 1):
             self.propose(PlaceTasks((Place(uid, "f-2", index, index + 1, 1, *on),)))

@@ -6,8 +6,6 @@ from typing import Any
 
 from tests.support.replica import lone_replica
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
-from tiflow.config.master import MasterConfig
-from tiflow.config.security import MasterSecurity
 from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.term import Term
@@ -53,12 +51,11 @@ class Stage:
         for name in (f"{project}{n}" for n in range(schedules)):
             await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", 1, now_ms))
 
-    async def fire(self, share: float = 1.0) -> dict[str, str]:
+    async def fire(self) -> dict[str, str]:
         """Fire all schedules, and return their outcomes."""
         await self.proposer.propose(RegisterExecutor("u1", "b1", "e1", "e1:1", 1))
         items = ItemReader(self.machine, ["u1"], self)  # type: ignore[arg-type]
-        config = MasterConfig(security=MasterSecurity(project_share=share))
-        term = Term(1, lone_replica(self.machine, proposer=self.proposer, config=config))
+        term = Term(1, lone_replica(self.machine, proposer=self.proposer))
         async with asyncio.TaskGroup() as tasks:
             term.spawn = tasks.create_task  # type: ignore[method-assign]
             await ScheduleRunner(term, items).fire_due()
@@ -82,20 +79,14 @@ async def test_few_runs_read_their_items_at_once_and_all_start():
     assert (stage.peak, stage.peak_of_project) == (RUNS_MAX, PROJECT_RUNS_MAX)
 
 
-async def test_runs_stop_at_the_share_of_their_project():
+async def test_runs_stop_at_the_quota_of_their_project():
     stage = Stage("x" * 10_000)
     await stage.add("red", schedules=20)
     await stage.add("blue", schedules=1)
+    await stage.proposer.propose(SetProject("red", memory_bytes_max=400_000))
 
-    notes = await stage.fire(share=50_000 / stage.machine.state.limits.specs_bytes_max)
+    notes = await stage.fire()
 
-    assert 50_000 <= stage.machine.state.spec_bytes_of["red"] < 50_000 + PROJECT_RUNS_MAX * 11_000
-    assert notes["red19"].startswith("failed: project red: has")
+    assert 270_000 <= stage.machine.state.usage["red"].memory_bytes <= 301_000
+    assert notes["red19"].startswith("rejected: project red uses")
     assert notes["blue0"].startswith("started")
-
-
-async def test_the_only_project_of_a_cluster_has_all_room_for_its_runs():
-    stage = Stage("x")
-    await stage.add("default", schedules=1)
-
-    assert (await stage.fire(share=1e-9))["default0"].startswith("started")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.replica import lone_replica
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
-from tiflow.config.master import MasterConfig, MetadataConfig
+from tiflow.config.master import MasterConfig
 from tiflow.config.units import Duration
 from tiflow.errors import ResourceExhausted, Unavailable
 from tiflow.master.leader.leader import Leader
@@ -55,7 +55,7 @@ class SlowRaft(LoneRaft):
 class Stage:
     """A leader, and an executor that runs a task."""
 
-    def __init__(self, results_bytes_max: int = 0) -> None:
+    def __init__(self) -> None:
         self.machine = Machine()
         self.raft = SlowRaft(self.machine)
         self.proposer = Proposer(self.raft, self.machine, FixedClock())  # type: ignore[arg-type]
@@ -64,7 +64,6 @@ class Stage:
             keepalive_ttl=Duration("60s"),
             keepalive_interval=Duration("20s"),
             keepalive_stretch_max=Duration("6s"),
-            metadata=MetadataConfig(active_results_bytes_max=results_bytes_max),
         )
         self.replica = lone_replica(self.machine, self.raft, self.proposer, config)
         self.archive = Mock()

@@ -16,7 +16,7 @@ async def enter(allowance: Allowance, size_bytes: int, *, submits: bool) -> None
 
 
 async def test_a_flood_waits_for_its_own_calls_only():
-    everyone = RateLimits(1)
+    everyone = RateLimits()
     greedy, other = everyone.of(named("greedy")), everyone.of(named("other"))
     calls = [asyncio.create_task(enter(greedy, 1, submits=False)) for _ in range(WAITING_MAX)]
     await asyncio.sleep(0)
@@ -40,7 +40,7 @@ async def test_a_flood_waits_for_its_own_calls_only():
 async def test_submissions_above_the_rate_wait(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(limits, "SUBMISSIONS_PER_S", 1 / 400)
     monkeypatch.setattr(limits, "BURST_S", 1_000)
-    allowance = RateLimits(1).of(named("greedy"))
+    allowance = RateLimits().of(named("greedy"))
 
     calls = [asyncio.create_task(enter(allowance, 1, submits=submits)) for submits in (True, True, True, False)]
     await asyncio.sleep(0)

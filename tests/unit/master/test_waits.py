@@ -115,3 +115,17 @@ def test_a_wait_above_the_limit_fails_unless_the_tasks_it_waits_for_are_placed(
     assert world.log_changes() == []
     with pytest.raises(ResourceExhausted, match="no slot is free"):
         world.record_wait(1)
+
+
+def test_a_task_that_waits_for_room_is_blocked_tries_less_and_less_often_and_says_why(world):
+    assert world.waits.record_stall(world.placement, 0, "it is full") == waits.STALL_PAUSE_S_MIN
+    assert world.log_changes() == [(0,)]
+    assert world.log_changes(waits.STALL_TTL_S - 1) == []
+    assert world.waits.record_stall(world.placement, 0, "it is still full") == waits.STALL_PAUSE_S_MAX
+    assert world.cluster.state.usage["default"].stalled == 1
+    assert [one.reason for one in world.waits.explain(world.cluster.state, world.parents.uid)] == ["it is still full"]
+
+    world.waits.end_stall(world.placement.id, 0)
+
+    assert world.log_changes() == [()]
+    assert world.cluster.state.usage["default"].stalled == 0

@@ -90,7 +90,7 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
         "checkpoints",
         "archived_jobs",
         "summary",
-        "spec_bytes",
+        "usage",
         "steps",
     ):
         assert getattr(cluster.state, table) == getattr(before, table), table

@@ -303,11 +303,3 @@ def test_an_executor_can_restart_when_the_maximum_number_is_alive(cluster, monke
     with pytest.raises(ResourceExhausted, match="at most 1 executors can be alive"):
         cluster.register("b")
     assert cluster.register("a", boot_id="2").alive
-
-
-def test_the_number_of_jobs_is_limited(cluster, monkeypatch):
-    cluster.limit(jobs_max=1)
-    cluster.submit("a")
-
-    with pytest.raises(ResourceExhausted, match="at most 1 jobs can exist, apart from archived"):
-        cluster.submit("b")

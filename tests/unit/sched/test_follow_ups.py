@@ -102,14 +102,14 @@ def test_a_schedule_that_cannot_start_its_job_has_one_active_report(cluster):
 
 
 def test_retries_cannot_fill_the_masters_with_follow_ups(cluster):
-    cluster.limit(jobs_max=1)
+    cluster.apply(SetProject("default", memory_bytes_max=30_000))
     job, executor = submit(cluster), cluster.register()
     cluster.event(cluster.place(job, executor, 0, 1), "failed")
     cluster.apply(RetryTasks("j", "retry"))
     cluster.event(cluster.place(job, executor, 0, 1, attempt=2), "failed")
 
     assert len(causes(cluster)) == 1
-    assert cluster.state.events[job.uid].events[-1].message == "the masters have no room for more jobs"
+    assert cluster.state.events[job.uid].events[-1].message.startswith("project default uses")
 
 
 def nested(depth: int) -> JobSpec:

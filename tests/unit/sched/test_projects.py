@@ -49,7 +49,7 @@ def test_a_job_that_exceeds_a_quota_is_rejected_with_the_quota_and_the_usage(clu
     cluster.apply(SetProject("p", tasks_max=10, jobs_max=2))
     submit(cluster, "a", "p", count=8)
 
-    with pytest.raises(ResourceExhausted, match=r"project p: 8 tasks wait, the job has 3, and its quota is 10 tasks"):
+    with pytest.raises(ResourceExhausted, match=r"project p: 8 tasks wait, this adds 3, and its quota is 10 tasks"):
         submit(cluster, "b", "p", count=3)
     submit(cluster, "b", "p", count=2)
     with pytest.raises(ResourceExhausted, match=r"project p: 2 jobs have not ended, and its quota is 2 jobs"):
@@ -127,7 +127,7 @@ def test_projects_can_be_changed_and_deleted_and_survive_a_restart(cluster):
         cluster.apply(DeleteProject("p"))
     cluster.apply(DeleteProject("default"))
     assert cluster.state.project("default").jobs_max == 0
-    assert cluster.state.usage == {}
+    assert cluster.state.usage_of("p").jobs == 0
 
 
 def test_the_number_of_projects_is_limited(cluster, monkeypatch):

@@ -63,9 +63,7 @@ def test_a_late_copy_does_not_overwrite_newer_values(cluster):
     assert cluster.state.checkpoints.of(uid).values == {}
 
 
-@pytest.mark.parametrize(
-    "limit", ["job_checkpoints_max", "job_checkpoint_bytes_max", "checkpoints_max", "job_fences_max"]
-)
+@pytest.mark.parametrize("limit", ["job_checkpoints_max", "job_checkpoint_bytes_max", "job_fences_max"])
 def test_at_a_limit_existing_checkpoints_can_still_be_written(cluster, limit):
     uid = cluster.submit().uid
     cluster.limit(**{limit: 1})

@@ -36,7 +36,7 @@ EXPIRE_PAUSE_S = 0.05
 EXPIRE_MAX = 200  #: jobs per command
 BEHIND_MAX = 1_000  #: changes that may wait for the disk of the leader
 PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
-#: Recently read jobs with this many result rows or bytes of specs are cached, because a reader sends many requests.
+#: Recently read jobs with this many result rows or bytes in memory are cached, because a reader sends many requests.
 CACHED_ROWS_MIN, CACHED_BYTES_MIN, CACHED_JOBS_MAX, CACHED_S = 1_000, 100_000, 4, 30.0
 
 T = TypeVar("T")
@@ -134,7 +134,7 @@ class Archive:
             return None
         known, _ = self._cached.get(job_id, (None, 0.0))
         found = await self.read(lambda history: history.archived(job_id, uid, known))
-        if found is not None and (len(found.results) >= CACHED_ROWS_MIN or found.spec_bytes >= CACHED_BYTES_MIN):
+        if found is not None and (len(found.results) >= CACHED_ROWS_MIN or found.memory_bytes >= CACHED_BYTES_MIN):
             self._cached.pop(job_id, None)  # moves it to the end
             self._cached[job_id] = found, asyncio.get_running_loop().time() + CACHED_S
             if len(self._cached) > CACHED_JOBS_MAX:

@@ -13,6 +13,7 @@ from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.state.commands import DeleteArchived, ExpireArchived
 from tiflow.sched.state.draft import ArchiveChange, Draft
 from tiflow.sched.state.model import JobEvents, Saved
+from tiflow.sched.state.quota import memory_exhausted
 from tiflow.sched.state.tables import Tables
 
 BLOCK_BYTES = 4_096  #: of a disk; a part of the format
@@ -53,7 +54,7 @@ def add_archive_changes(draft: Draft) -> None:
         _drop_checkpoints(draft, archived.uid)
         draft.archived.append(ArchiveChange(archived.uid, deleted=True))
     for uid, events in draft.events.items():
-        if events is not None and len(events.events) > state.limits.events_max * 3 // 4:
+        if events is not None and _has_too_many(draft, events):
             draft.events[uid] = _archive_old_events(draft, events)
     for job in draft.deleted_jobs:
         set_archived_run(draft, job.uid, None)
@@ -70,6 +71,15 @@ def add_archive_changes(draft: Draft) -> None:
             checkpoint_bytes=_checkpoint_bytes(state, job.uid),
         )
         draft.archived.append(change)
+
+
+def _has_too_many(draft: Draft, record: JobEvents) -> bool:
+    """Events cannot be refused. So those of a project without room move to the archive sooner."""
+    most, count = draft.state.limits.events_max, len(record.events)
+    if count <= most // 16:
+        return False
+    job = draft.job(record.uid)
+    return count > most * 3 // 4 or (job is not None and bool(memory_exhausted(draft.state, job.spec.project)))
 
 
 def _checkpoint_bytes(state: Tables, uid: int) -> int:

@@ -1,0 +1,93 @@
+"""Jobs wait when their project or the disks have no room. No step runs twice, and other projects go on."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK
+
+pytestmark = pytest.mark.tier(2)
+NewCluster = Callable[..., Cluster]
+
+
+def workflows(log: Path) -> tuple[tiflow.Job, tiflow.Job]:
+    """Return a job whose steps write their names to `log`, and a job that starts it as a child."""
+
+    @tiflow.task
+    def make(name: str, size: int) -> bytes:
+        with open(log, "a") as file:
+            file.write(f"{name}\n")
+        return os.urandom(size)
+
+    @tiflow.job
+    def export(name: str, size: int, count: int = 1, *, submits: bool = False) -> int:
+        if submits:
+            return sum(len(one.result()) for one in [make.submit(f"{name}-{n}", size) for n in range(count)])
+        return sum(len(make(f"{name}-{n}", size)) for n in range(count))
+
+    @tiflow.job
+    def parent() -> int:
+        return export.submit("child", 1).result()
+
+    return export, parent
+
+
+def wait_for_reason(client: tiflow.Client, id: str, text: str) -> None:
+    eventually(lambda: any(one.cause == "room" and text in one.reason for one in client.explain(id)))
+
+
+def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewCluster, tmp_path):
+    full, log = tmp_path / "full", tmp_path / "log"
+    patches = dict.fromkeys(("m1", "e1"), FULL_DISK.format(path=str(full)))
+    cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches=patches)
+    client, (export, _) = cluster.client(), workflows(log)
+    client.projects.set("other")
+    client.deploy(export)
+    full.touch()
+    jobs = {name: client.start("export", name, 100_000, submits=name == "task") for name in ("call", "task", "gone")}
+    for job in jobs.values():
+        wait_for_reason(client, job.id, "has no room for")
+
+    assert client.run_command(["true"], project="other").wait().state == "Finished"
+    assert "waits for room" in cluster.cli("job", "get", jobs["call"].id).stdout
+    eventually(lambda: "has no room for" in cluster.cli("status").stdout)
+    jobs["gone"].cancel()
+    assert jobs["gone"].wait().state == "Canceled"
+    full.unlink()
+    assert [jobs["call"].result(), jobs["task"].result()] == [100_000] * 2
+    assert sorted(log.read_text().split()) == ["call-0", "gone-0", "task-0"]
+
+
+def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewCluster, tmp_path):
+    log = tmp_path / "log"
+    config = {**CONFIG, "metadata": {"memory-max": "4MiB"}}
+    cluster = new_cluster(masters=1, executors=1, slots=2, master_config=config)
+    client, (export, parent) = cluster.client(), workflows(log)
+    quotas = {"steps": {}, "tiny": {"memory_max": "56KiB"}, "values": {"data_max": "50KiB"}, "jobs": {"jobs": 1}}
+    for name, quota in {**quotas, "victim": {}}.items():
+        client.projects.set(name, **quota)
+        client.deploy(parent if name == "jobs" else export, name=name, project=name)
+    jobs = {
+        client.start("steps", "steps", 60_000, 20): ("--memory-max", 1_200_000),
+        client.start("tiny", "tiny", 60_000): ("it can never fit", 60_000),
+        client.start("values", "values", 100_000): ("--data-max", 100_000),
+        client.start("jobs"): ("--jobs N", 1),
+    }
+    for job, (reason, _) in jobs.items():
+        wait_for_reason(client, job.id, reason)
+
+    steps = client.projects.get("steps")
+    assert steps.memory_quota_bytes == 512 << 10 < steps.memory_bytes < 576 << 10
+    with pytest.raises(tiflow.ResourceExhausted, match="tiflow project set steps --memory-max"):
+        client.run_command(["true"], project="steps")
+    assert client.start("victim", "victim", 60_000, 3).result() == 180_000
+    client.projects.set("steps", memory_max="2MiB")
+    for name in ("tiny", "values", "jobs"):
+        client.projects.set(name, memory_max=0, data_max=0, jobs=0)
+    assert [job.result() for job in jobs] == [value for _, value in jobs.values()]
+    names = log.read_text().split()
+    assert len(names) == len(set(names)) == 26
