@@ -926,6 +926,7 @@ class RefusePlacement(Request[bool], frozen=True):
     right = Right(also=(EXECUTOR,))
     reads = True
     placement: Count
+    reason: Text = ""
 
 
 class ReportBlobs(Request[Orders], frozen=True):

@@ -22,6 +22,7 @@ from tiflow.spec.failures import CannotRun, cut
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
 NO_LEADER_S = 1.0
+NO_ROOM_S = 5.0  #: between two tries to prepare the tasks of a durable job
 
 log = structlog.get_logger()
 
@@ -63,34 +64,42 @@ class Preparer:
 
     async def _prepare(self, assignment: Assignment, activities: list[str]) -> None:
         current_activities.set(activities)
-        error: Exception | None = None
+        while True:
+            prepared, error = await self._run_steps(assignment)
+            is_released = isinstance(error, NotYet)
+            if not isinstance(error, NoSpace):
+                break
+            is_released = await self._is_better_elsewhere(assignment, error)
+            if is_released or not getattr(assignment.spec.work, "durable", False):
+                break
+            await asyncio.sleep(NO_ROOM_S)  # a failure would be the outcome of a step for good
+        if self._running.get(assignment.placement) is not asyncio.current_task():
+            return
+        del self._running[assignment.placement]
+        agent = self._context.agent
+        if error is None:
+            self._perform(agent.prepared(replace(prepared, is_ready=True), now()))
+            return
+        text = "" if is_released else cut(str(error) or type(error).__name__)
+        agent.not_prepared(assignment.placement, text, final=isinstance(error, CannotRun))
+        self._perform(())
+
+    async def _run_steps(self, assignment: Assignment) -> tuple[Assignment, Exception | None]:
         try:
             with bugs_fail_tasks(assignment.job_id):
                 assignment = await self.blobs.prepare(assignment)
                 assignment = await self.task_files.prepare(assignment)
                 assignment = await self._environments.prepare(assignment)
                 assignment = await self._project_groups.prepare(assignment)
-        except STEP_ERRORS as problem:
-            error = problem
-        is_released = isinstance(error, NotYet)
-        if isinstance(error, NoSpace):
-            is_released = await self._is_better_elsewhere(assignment, error)
-        if self._running.get(assignment.placement) is not asyncio.current_task():
-            return
-        del self._running[assignment.placement]
-        agent = self._context.agent
-        if error is None:
-            self._perform(agent.prepared(replace(assignment, is_ready=True), now()))
-            return
-        text = "" if is_released else cut(str(error) or type(error).__name__)
-        agent.not_prepared(assignment.placement, text, final=isinstance(error, CannotRun))
-        self._perform(())
+        except STEP_ERRORS as error:
+            return assignment, error
+        return assignment, None
 
     async def _is_better_elsewhere(self, assignment: Assignment, error: NoSpace) -> bool:
         """Tell the leader that there is no room here. Return whether another executor may have room."""
         log.warning("no_room_for_tasks", throttle="no_room_for_tasks", job=assignment.job_id, reason=str(error))
         try:
-            return await self._context.masters.call(api.RefusePlacement(assignment.placement))
+            return await self._context.masters.call(api.RefusePlacement(assignment.placement, cut(str(error))))
         except TiflowError:
             await asyncio.sleep(NO_LEADER_S)
             return True  # the tasks may come back, and then the next leader decides

@@ -21,7 +21,7 @@ from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
@@ -166,7 +166,12 @@ class BlobService:
             return False
         if principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
             raise PermissionDenied(f"placement {row.id} is not on {principal}")
-        return placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic())
+        if placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic()):
+            return True
+        if state.jobs[row.job_id].spec.durable:  # its executor tries again until there is room
+            for index in filter(row.has, range(row.start, row.stop)):
+                self._context.leader.waits.record_stall(row, index, request.reason[:ERROR_CHARS_MAX])
+        return False
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
         replicator, principal = self._replicator, caller.principal

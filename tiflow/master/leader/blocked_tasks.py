@@ -29,7 +29,7 @@ from tiflow.spec.views import Explanation
 
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
 WAIT_TTL_S = 7.0
-STALL_TTL_S = 60.0  #: the same for a stalled task, which may need long for each try
+STALL_TTL_S = 15.0  #: the same for a stalled task, from the end of its pause
 STALL_PAUSE_S_MIN, STALL_PAUSE_S_MAX = 1.0, 10.0  #: between two of its tries
 BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
 
@@ -72,10 +72,11 @@ class Waits:
         """Record that a task waits for room. Return the seconds until its next try, which grow with its wait."""
         now_s, known = self._clock(), self._stalls.get((placement.id, index))
         since_s = known.since_s if known else now_s
-        ttl_s = STALL_TTL_S if frees_slot else WAIT_TTL_S
-        self._stalls[placement.id, index] = _Stall(placement.uid, reason, since_s, now_s + ttl_s, frees_slot)
+        pause_s = min(max(STALL_PAUSE_S_MIN, (now_s - since_s) / 4), STALL_PAUSE_S_MAX)
+        until_s = now_s + pause_s + STALL_TTL_S
+        self._stalls[placement.id, index] = _Stall(placement.uid, reason, since_s, until_s, frees_slot)
         self.added.set()
-        return min(max(STALL_PAUSE_S_MIN, (now_s - since_s) / 4), STALL_PAUSE_S_MAX)
+        return pause_s
 
     def record_full_checkpoint(self, state: State, uid: int, member: str, reason: str) -> None:
         """Record that a member of a long-running job waits for room. It keeps its slot, because it still works."""

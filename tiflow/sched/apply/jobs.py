@@ -36,6 +36,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, Millis
 
 Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
@@ -56,7 +57,11 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
         return existing
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
-    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
+    if isinstance(command, TriggerSchedule):  # the id of the run has the time of the request, so a repeat changes it
+        key = derive_key(state.origin, spec.project, "trigger", command.name, token)
+    else:
+        key = derive_key(state.origin, spec.project, "job", spec.id, token)
+    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms, key)
     client, number = parse_token(token)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
@@ -67,7 +72,13 @@ def id_is_taken(job_id: str) -> AlreadyExists:
 
 
 def start_job(
-    draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis, level: Level = Level.SUBMITTED
+    draft: Draft,
+    spec: JobSpec,
+    spec_bytes: int,
+    token: str,
+    token_at_ms: Millis,
+    key: str,
+    level: Level = Level.SUBMITTED,
 ) -> Job:
     """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
     raises."""
@@ -93,6 +104,7 @@ def start_job(
         submitted_at_ms=state.wall_ms,
         mod_revision=uid,
         spec_bytes=spec_bytes,
+        key=key,
     )
     job = with_deadlines(job, state.now_ms)
     add_job(draft, job)

@@ -29,6 +29,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     free: dict[str, int] = {}  #: by project
     limits = _Limits(state)
     accepted = []
+    draft.next_placement = max(draft.next_placement, command.first_id)
     for place in _with_uid(state, command):
         executor = state.executors.get(place.executor)
         group = draft.group((place.uid, place.group))

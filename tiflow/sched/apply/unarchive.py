@@ -72,7 +72,7 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
     if job.id in state.jobs:
         raise id_is_taken(job.id)
     draft.jobs[job.id], draft.unarchived = replace(job, unarchived=True), (*earlier, command)
-    check_quota(state, job.spec.project, Need(job_bytes(job) + sum(map(_size, draft.unarchived))), Level.SUBMITTED)
+    check_quota(state, job.spec.project, Need(job_bytes(job) + sum(map(_size, draft.unarchived))), Level.ADDED)
     for part in draft.unarchived:
         draft.groups.update(((uid, group.name), group) for group in part.groups)
         draft.results.update(((uid, number), row) for number, row in zip(part.row_numbers, part.rows, strict=True))
