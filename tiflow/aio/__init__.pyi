@@ -428,6 +428,7 @@ class Projects:
         jobs: int | None = None,
         weight: int | None = None,
         data_max: int | str | None = None,
+        memory_max: int | str | None = None,
     ) -> ProjectInfo:
         """Create or change a project. Arguments that are None do not change."""
     async def list(self) -> tuple[ProjectInfo, ...]:

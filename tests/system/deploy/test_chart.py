@@ -294,8 +294,8 @@ def test_an_upgrade_keeps_keys_and_tokens(installed: Manifests, rendered: dict[t
 def test_an_upgrade_changes_nothing_that_kubernetes_cannot_change(rendered: dict[tuple[str, str], Output]):
     objects = Manifests(rendered["helm4", "defaults"][1]).objects
     for name, component, size, policy in (
-        ("test-server-master", "server-master", "10Gi", "Parallel"),
-        ("test-executor", "executor", "10Gi", "Parallel"),
+        ("test-server-master", "server-master", "40Gi", "Parallel"),
+        ("test-executor", "executor", "40Gi", "Parallel"),
         ("test-metastore-framework-mysql", "mysql", "8Gi", None),
     ):
         spec = objects["StatefulSet", name]["spec"]

@@ -90,7 +90,6 @@ def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytes
         "checkpoints",
         "archived_jobs",
         "summary",
-        "usage",
         "steps",
     ):
         assert getattr(cluster.state, table) == getattr(before, table), table

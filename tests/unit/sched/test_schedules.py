@@ -230,7 +230,7 @@ def test_the_number_of_schedules_is_limited(cluster, monkeypatch):
     cluster.limit(schedules_max=1)
     put(cluster)
 
-    with pytest.raises(ResourceExhausted, match="at most 1 schedules can exist; delete some"):
+    with pytest.raises(ResourceExhausted, match="project default can have at most 1 schedules; delete some"):
         put(cluster, "t")
 
 

@@ -205,7 +205,8 @@ class State(Tables):
             self._charge(project, more_bytes)
 
     def _charge_events(self, old: JobEvents | None, new: JobEvents | None) -> None:
-        if record := old or new:
+        record = old or new
+        if record is not None and record.uid in self.job_ids:
             self._charge_job(record.uid, quota.events_bytes(new) - quota.events_bytes(old))
 
     def _charge_checkpoints(self, uid: int, sign: int) -> None:

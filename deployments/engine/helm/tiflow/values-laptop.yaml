@@ -4,8 +4,12 @@ serverMaster:
   replicas: 1
   storage: {size: 1Gi}
   config: |
+    [metadata]
+    memory-max = "128MiB"
     [archive]
-    size-max = "256MiB"
+    size-max = "128MiB"
+    [data]
+    quota = "128MiB"
   podDisruptionBudget: {enabled: false}
   resources:
     requests: {cpu: 50m, memory: 128Mi}
@@ -13,6 +17,9 @@ serverMaster:
 executor:
   replicas: 1
   slots: 4
+  config: |
+    [retention]
+    logs-size = "256MiB"
   storage: {size: 1Gi}
   podDisruptionBudget: {enabled: false}
   resources:

@@ -48,9 +48,10 @@ serverMaster:
   config: ""
   logLevel: info
   storage:
-    # For the archive ([archive] size-max, 4 GiB by default).
-    # Also for the data of schedules, and for all data while fewer than two nodes have an executor (docs/storage.md).
-    size: 10Gi
+    # For the archive ([archive] size-max, 4 GiB) and two snapshots ([metadata] memory-max, 4 GiB each). Also for large
+    # checkpoints, the data of schedules, and all data while fewer than two nodes have an executor (docs/storage.md).
+    # This size fits two projects with the default [data] quota of 8 GiB.
+    size: 40Gi
     # Empty: global.storageClass, or the default of the cluster; "-": none. Also: accessModes, labels, annotations.
     storageClassName: ""
   # whenDeleted and whenScaled: Retain (the default) or Delete
@@ -75,7 +76,8 @@ serverMaster:
   imagePullSecrets: []
   resources:
     requests: {cpu: 250m, memory: 256Mi}
-    limits: {memory: 2Gi}
+    # Three times [metadata] memory-max, for a master that installs a snapshot while the quotas are used up.
+    limits: {memory: 12Gi}
   extraEnv: []
   envFrom: []
   # A volume named tmp replaces the emptyDir at /tmp.
@@ -136,7 +138,8 @@ executor:
   logLevel: info
   storage:
     # For logs, results, and the data that clients send with jobs, which is stored twice (docs/storage.md).
-    size: 10Gi
+    # This size fits [retention] logs-size, 10 GiB, and two projects with the default [data] quota of 8 GiB.
+    size: 40Gi
     storageClassName: ""
   resources:
     requests: {cpu: 500m, memory: 512Mi}
