@@ -9,6 +9,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK
+from tiflow.client.durable.submission import submit
 
 pytestmark = pytest.mark.tier(2)
 NewCluster = Callable[..., Cluster]
@@ -24,7 +25,7 @@ def workflows(log: Path) -> tuple[tiflow.Job, tiflow.Job]:
         return os.urandom(size)
 
     @tiflow.job
-    def export(name: str, size: int, count: int = 1, *, submits: bool = False) -> int:
+    def export(name: str, size: int, count: int = 1, submits: bool = False) -> int:
         if submits:
             return sum(len(one.result()) for one in [make.submit(f"{name}-{n}", size) for n in range(count)])
         return sum(len(make(f"{name}-{n}", size)) for n in range(count))
@@ -48,7 +49,10 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     client.projects.set("other")
     client.deploy(export)
     full.touch()
-    jobs = {name: client.start("export", name, 100_000, submits=name == "task") for name in ("call", "task", "gone")}
+    jobs = {
+        name: client.start("export", name, 100_000, kwargs={"submits": name == "task"})
+        for name in ("call", "task", "gone")
+    }
     for job in jobs.values():
         wait_for_reason(client, job.id, "has no room for")
 
@@ -70,12 +74,15 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     quotas = {"steps": {}, "tiny": {"memory_max": "56KiB"}, "values": {"data_max": "50KiB"}, "jobs": {"jobs": 1}}
     for name, quota in {**quotas, "victim": {}}.items():
         client.projects.set(name, **quota)
-        client.deploy(parent if name == "jobs" else export, name=name, project=name)
+
+    def start(job: tiflow.Job, project: str, *args: object) -> tiflow.JobHandle:
+        return submit(client, job.options(project=project), args, {})
+
     jobs = {
-        client.start("steps", "steps", 60_000, 20): ("--memory-max", 1_200_000),
-        client.start("tiny", "tiny", 60_000): ("it can never fit", 60_000),
-        client.start("values", "values", 100_000): ("--data-max", 100_000),
-        client.start("jobs"): ("--jobs N", 1),
+        start(export, "steps", "steps", 60_000, 20): ("--memory-max", 1_200_000),
+        start(export, "tiny", "tiny", 60_000): ("it can never fit", 60_000),
+        start(export, "values", "values", 100_000): ("--data-max", 100_000),
+        start(parent, "jobs"): ("--jobs N", 1),
     }
     for job, (reason, _) in jobs.items():
         wait_for_reason(client, job.id, reason)
@@ -84,7 +91,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     assert steps.memory_quota_bytes == 512 << 10 < steps.memory_bytes < 576 << 10
     with pytest.raises(tiflow.ResourceExhausted, match="tiflow project set steps --memory-max"):
         client.run_command(["true"], project="steps")
-    assert client.start("victim", "victim", 60_000, 3).result() == 180_000
+    assert start(export, "victim", "victim", 60_000, 3).result() == 180_000
     client.projects.set("steps", memory_max="2MiB")
     for name in ("tiny", "values", "jobs"):
         client.projects.set(name, memory_max=0, data_max=0, jobs=0)

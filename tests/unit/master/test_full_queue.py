@@ -66,7 +66,7 @@ class Stage:
             keepalive_stretch_max=Duration("6s"),
         )
         self.replica = lone_replica(self.machine, self.raft, self.proposer, config)
-        self.archive = Mock()
+        self.archive = Mock(blobs=AsyncMock(return_value=[]), has_lost_jobs=False)
         self.leader = Leader(1, self.replica, self.archive, Mock(key_ids=None), Mock(undecided=False), None)
         self.sent: asyncio.Queue[pb.ExecutorMessage] = asyncio.Queue()
         self.received: list[pb.LeaderMessage] = []

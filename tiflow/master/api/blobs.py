@@ -95,7 +95,7 @@ class BlobService:
             try:
                 catalog.check_quota(state, project, keys)
             except ResourceExhausted:
-                await replicator.sweep()  # data may have been released just before
+                await replicator.sweep_for_room()
                 catalog.check_quota(self._context.state, project, keys)
         catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None

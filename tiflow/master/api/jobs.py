@@ -29,7 +29,7 @@ from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
-from tiflow.sched.apply.jobs import Submitted, id_is_taken, new_groups, runs_again
+from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, new_groups, runs_again
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
@@ -46,7 +46,6 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
 from tiflow.security.principal import Caller
-from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import StepPage
 from tiflow.spec.views import (
@@ -140,7 +139,6 @@ class JobService:
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
             leader.pool_leases.begin(job)
-            leader.blobs.note_job(job.uid, job.spec.project, all_groups(job.spec))
         spec = command.spec
         if self._context.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
@@ -265,9 +263,9 @@ class JobService:
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid, caller)
-        job = (await self._context.find(await self._context.read(), request.id, uid))[1]
+        state, job = await self._context.find(await self._context.read(), request.id, uid)
         if job.retry_token != request.token:
-            self._context.leader.blobs.check_stored(job)
+            self._context.leader.blobs.check_stored(job, state.steps.of(job.uid).blobs.values())
             if job.spec.durable and job.ended_at_ms and not job.parent:
                 await self._unarchive_with_children(job)
         return await self.run_again(
@@ -286,6 +284,11 @@ class JobService:
             for step in children:
                 with suppress(FailedPrecondition):  # the child has expired, so it begins again
                     await archive.unarchive(step.child_id, step.child_uid)
+                child = self._context.state.job_of(step.child_uid)
+                if child is not None and child.closed:
+                    self._context.leader.blobs.check_stored(
+                        child, self._context.state.steps.of(child.uid).blobs.values()
+                    )
                 uids.append(step.child_uid)
 
     async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
@@ -344,12 +347,23 @@ class JobService:
             raise job_not_found(request.id)
         await self.delete_job(request, caller)  # it was unarchived in the meantime
 
-    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> JobInfo:
+    async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> bool:
         others_from = -1 if request.others_from is None else request.others_from
         command = RerunLost(request.uid, request.row, request.index, request.missing, others_from)
-        if not runs_again(self._context.state, command):
+        if request.is_retry:
+            command = replace(command, is_retry=True, by=caller.name)
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if may_rerun(job, command) and not runs_again(state, command):
             await self.change(command, request.id)
-        return job_info(*await self._context.find(self._context.state, request.id, request.uid))
+            state, job = await self._context.find(self._context.state, request.id, request.uid)
+        if job.spec.open and job.closed:
+            raise FailedPrecondition(f"job {job.id} runs no more tasks; submit it again")
+        if job.closed:
+            raise FailedPrecondition(
+                f"job {job.id} was stopped early ({job.failure or 'it was canceled'}); continue it with "
+                f"`tiflow job retry {job.id}` and read its results again, or submit it again"
+            )
+        return runs_again(state, command)
 
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
         return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
