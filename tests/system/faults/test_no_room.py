@@ -57,7 +57,7 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
         wait_for_reason(client, job.id, "has no room for")
 
     assert client.run_command(["true"], project="other").wait().state == "Finished"
-    assert "waits for room" in cluster.cli("job", "get", jobs["call"].id).stdout
+    assert "for room: a value of a step" in cluster.cli("job", "get", jobs["call"].id).stdout
     eventually(lambda: "has no room for" in cluster.cli("status").stdout)
     jobs["gone"].cancel()
     assert jobs["gone"].wait().state == "Canceled"
@@ -71,7 +71,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     config = {**CONFIG, "metadata": {"memory-max": "4MiB"}}
     cluster = new_cluster(masters=1, executors=1, slots=2, master_config=config)
     client, (export, parent) = cluster.client(), workflows(log)
-    quotas = {"steps": {}, "tiny": {"memory_max": "56KiB"}, "values": {"data_max": "50KiB"}, "jobs": {"jobs": 1}}
+    quotas = {"steps": {}, "tiny": {"memory_max": "48KiB"}, "values": {"data_max": "50KiB"}, "jobs": {"jobs": 1}}
     for name, quota in {**quotas, "victim": {}}.items():
         client.projects.set(name, **quota)
 

@@ -114,10 +114,12 @@ class Store:
 
     def __init__(self, process: Process, attempt: Attempt) -> None:
         self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
+        #: They keep their blobs until the leader has seen the steps. Beyond this task, they would only fill the quota
+        self._uploads: list[object] = []
 
     def keep(self, data: bytes) -> Data:
         """Return the data if it fits into the log, and otherwise its blob."""
-        return data if len(data) <= INLINE_BYTES_MAX else self._with_retries(partial(_upload, self._project, data))
+        return data if len(data) <= INLINE_BYTES_MAX else self._with_retries(partial(self._upload, data))
 
     def read(self, data: Data) -> Any:
         if isinstance(data, bytes):
@@ -146,15 +148,14 @@ class Store:
                     self._process.leave(f"a large value of a step cannot be stored or read: {error}")
             time.sleep(0.5)
 
+    def _upload(self, data: bytes) -> Blob:
+        from tiflow.client.durable.submission import own_upload
 
-def _upload(project: str, data: bytes) -> Blob:
-    from tiflow.client.durable.submission import own_upload
-
-    upload = own_upload(project).another()  # one that has failed stays so
-    blob = upload.add(data, name="a value of a step")
-    upload.flush()
-    own_upload(project).used.append(upload)
-    return blob
+        upload = own_upload(self._project).another()  # one that has failed stays so
+        blob = upload.add(data, name="a value of a step")
+        upload.flush()
+        self._uploads.append(upload)
+        return blob
 
 
 def _download(project: str, blob: Blob) -> bytearray:

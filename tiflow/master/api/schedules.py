@@ -113,9 +113,6 @@ class ScheduleService:
                 items = await stack.enter_async_context(leader.items.read(spec))
             except Unavailable as error:
                 raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
-            # in the meantime, the name may have passed to another project
-            project = find_schedule(self._context.state, name).spec.project
-            caller.principal.check_sees(project, f"schedule {name}")
             job_id = run_id(name, request.token_at_ms)
             token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
             command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)

@@ -31,6 +31,7 @@ from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.model import Placement
 from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
 from tiflow.sched.state.step_table import JobSteps, size_of
+from tiflow.spec import names
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.decoders import decoder
@@ -122,6 +123,9 @@ class StepRequests:
             return StepReply(must_exit=self._is_over(placement, call.index))
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not durable")
+        if request.child is not None:
+            child_id = names.new_key("id", request.child.id, names.project_in(placement.job_id))
+            request = replace(request, child=replace(request.child, id=child_id))
         if request.child and request.begin:
             await self._unarchive_child(placement, request.begin[0], request.child)
             if placement.id not in self._machine.state.placements:
@@ -162,7 +166,7 @@ class StepRequests:
     def _command(self, placement: Placement, index: int, request: StepRequest) -> RecordSteps:
         state, group, child = self._machine.state, request.group, request.child
         is_new = request.begin and request.begin[0].number not in state.steps.of(placement.uid).steps
-        if child and is_new and schedule_of(child.id[:NAME_CHARS_MAX]) in state.schedules:
+        if child and is_new and schedule_of(child.id[: 3 * NAME_CHARS_MAX]) in state.schedules:
             raise InvalidArgument(f"id = {child.id}: is reserved for the runs of a schedule; use another")
         return RecordSteps(
             placement.id,

@@ -13,6 +13,7 @@ from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
 from tiflow.sched.state.quota import JOB_BYTES, Level, shortage
+from tiflow.spec import names
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
 from tiflow.spec.steps import Need
@@ -67,7 +68,8 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key
         return FollowUp(cause.state, refusal=f"project {project} was deleted")
     if refusal := shortage(state, project, Need(JOB_BYTES + owner.spec_bytes), Level.DONE):
         return FollowUp(cause.state, refusal=refusal)
-    name = (cause.job_id or cause.schedule)[:NAME_CHARS_MAX]
+    name = cause.job_id or cause.schedule
+    name = names.key_of(names.project_in(name), names.bare(name)[:NAME_CHARS_MAX])
     prefix = f"{name}.on-{'success' if cause.state == JobState.FINISHED else 'failure'}-"
     uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:

@@ -62,7 +62,7 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     else:
         key = derive_key(state.origin, spec.project, "job", spec.id, token)
     job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms, key)
-    client, number = parse_token(token)
+    client, number = parse_token(token, job.id)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
 
@@ -214,7 +214,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     if not may_rerun(job, command):
         return
     if job.ended_at_ms:
-        check_quotas(state, job.spec)
+        check_job_fits(state, job.spec)
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
     rerun = row.rerun_bits
