@@ -29,7 +29,7 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         return blob
 
     with (
-        mock.patch.object(data, "_upload", upload),
+        mock.patch.object(data.Store, "_upload", upload),
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch("time.process_time", float),
