@@ -24,7 +24,7 @@ from tiflow.spec.model import Blob
 def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
     blobs: dict[Blob, bytes] = {}
 
-    def upload(project: str, content: bytes) -> Blob:
+    def upload(_store: data.Store, content: bytes) -> Blob:
         blobs[blob := Blob(sha256(content).hexdigest(), len(content))] = content
         return blob
 
