@@ -24,12 +24,12 @@ from tiflow.spec.model import Blob
 def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
     blobs: dict[Blob, bytes] = {}
 
-    def upload(project: str, content: bytes) -> Blob:
+    def upload(_store: data.Store, content: bytes) -> Blob:
         blobs[blob := Blob(sha256(content).hexdigest(), len(content))] = content
         return blob
 
     with (
-        mock.patch.object(data, "_upload", upload),
+        mock.patch.object(data.Store, "_upload", upload),
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch("time.process_time", float),

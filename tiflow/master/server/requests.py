@@ -78,7 +78,7 @@ class RequestRouter:
         self, context: Context, gate: GrpcGate, feed: Feed, handlers: Mapping[type[Request[Any]], Handler]
     ) -> None:
         self.own = Caller(Principal(MASTER, context.config.name))  #: this master as a caller
-        self.limits = RateLimits(context.config.security.project_share)
+        self.limits = RateLimits()
         self.subscribe: Subscribe = feed.subscribe
         self._context = context
         self._gate = gate
@@ -153,7 +153,7 @@ class RequestRouter:
             if type(request) is ReadExecutor:
                 await check_relayed(self._context, principal, request)
             elif principal.projects:
-                await check_projects(self._context, principal, right, request, self.limits.project_share)
+                await check_projects(self._context, principal, right, request)
             elif principal.kind == EXECUTOR and right.uid:
                 check_placed(self._context.state, principal, request)
             reply = self._handlers[kind](with_allowed_waiter(self._context.state, principal, request), caller)
