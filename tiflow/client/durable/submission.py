@@ -145,5 +145,5 @@ def _own_modules(path: tuple[str, ...], _count: int) -> bytes:
 
 @cache
 def own_upload(project: str) -> Upload:
-    """Return the upload of a worker process, which keeps its blobs until the leader has seen their steps."""
+    """Return an empty upload with the client of a worker process."""
     return Client()._new_upload(project)

@@ -21,7 +21,7 @@ from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
@@ -93,10 +93,10 @@ class BlobService:
             raise FailedPrecondition(f"lease = {request.lease}: has other data; draw a new one")
         if known is None and not request.only_lease:
             try:
-                catalog.check_quota(project, keys, replicator.quota_bytes(project))
+                catalog.check_quota(state, project, keys)
             except ResourceExhausted:
-                await replicator.sweep()  # data may have been released just before
-                catalog.check_quota(project, keys, replicator.quota_bytes(project))
+                await replicator.sweep_for_room()
+                catalog.check_quota(self._context.state, project, keys)
         catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None
 
@@ -109,9 +109,7 @@ class BlobService:
 
     async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
         """Return the holder that expects the blobs now; "" if it has refused. Raises as `BlobReplicator.choose`."""
-        replicator.catalog.check_quota(
-            keys[0].project, keys, replicator.quota_bytes(keys[0].project)
-        )  # after `only_lease`
+        replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_lease`
         size_bytes = sum(key.blob.size_bytes for key in keys)
         holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
         request = api.ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))
@@ -168,7 +166,12 @@ class BlobService:
             return False
         if principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
             raise PermissionDenied(f"placement {row.id} is not on {principal}")
-        return placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic())
+        if placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic()):
+            return True
+        if state.jobs[row.job_id].spec.durable:  # its executor tries again until there is room
+            for index in filter(row.has, range(row.start, row.stop)):
+                self._context.leader.waits.record_stall(row, index, request.reason[:ERROR_CHARS_MAX])
+        return False
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
         replicator, principal = self._replicator, caller.principal
