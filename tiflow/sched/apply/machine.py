@@ -21,6 +21,7 @@ from tiflow.sched.apply.access import (
     delete_secret,
     open_joining,
     put_secret,
+    reseal_secrets,
     revoke_certificates,
     revoke_token,
     use_token,
@@ -58,7 +59,7 @@ from tiflow.sched.apply.schedules import (
     trigger_schedule,
 )
 from tiflow.sched.apply.settle import settle
-from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job
+from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
 from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
 from tiflow.sched.apply.unarchive import unarchive_job
 from tiflow.sched.state.commands import (
@@ -97,6 +98,7 @@ from tiflow.sched.state.commands import (
     RegisterExecutor,
     ReleaseFiles,
     RerunLost,
+    ResealSecrets,
     RestoreJob,
     ResumeJob,
     RetryTasks,
@@ -118,6 +120,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
     UseToken,
+    WakeJobs,
     WriteCheckpoints,
     decode_entry,
 )
@@ -296,6 +299,7 @@ HANDLERS: dict[type, Handler] = {
     AdmitExecutor: admit_executor,
     PutSecret: put_secret,
     DeleteSecret: delete_secret,
+    ResealSecrets: reseal_secrets,
     SetLimits: _set_limits,
     MarkState: _mark_state,
     AddGroup: add_group,
@@ -319,4 +323,5 @@ HANDLERS: dict[type, Handler] = {
     SuspendJob: suspend_job,
     SendSignal: send_signal,
     EndTimers: end_timers,
+    WakeJobs: wake_jobs,
 }
