@@ -1,7 +1,10 @@
 """Durable jobs as users deploy, start and inspect them: on the command line, in Python, and through REST."""
 
 import json
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -62,6 +65,30 @@ def echo(*args, **kwargs):
 def stuck():
     charge.options(gpu=1)(1)
 """
+CHECKOUT = {
+    "data.txt": "beside the module",
+    "parts/__init__.py": "",
+    "parts/text.py": f"TEXT = {os.urandom(20_000).hex()!r}",  # large enough to be a blob, and to be compiled
+    "app.py": """
+import pathlib, tiflow, traceback
+from parts import text
+
+@tiflow.job
+def from_modules():
+    return pathlib.Path(text.__file__).parent.with_name("data.txt").read_text()
+
+@tiflow.job(working_dir=".")
+def from_directory():
+    return len(text.TEXT)
+
+if __name__ == "__main__":
+    @tiflow.job
+    def from_script():
+        return traceback.extract_stack()[-1].line, len(text.TEXT)
+
+    tiflow.Client().deploy(from_script)
+""",
+}
 
 
 @pytest.fixture(scope="module")
@@ -101,6 +128,32 @@ def test_a_waiting_job_keeps_its_code_and_a_new_one_gets_the_new_code(cluster: C
     assert (old.result(), new.result()) == (("old",) * 3, ("new",) * 3)
     versions = [job.labels["version"] for job in client.list(labels={"function": name})]
     assert versions == [client.schedules.get(name).version, first["version"]]
+
+
+@pytest.mark.tier(2)
+def test_another_checkout_of_the_same_files_has_the_same_code_and_version(cluster: Cluster):
+    client, names = cluster.client(), ("from_modules", "from_directory", "from_script")
+
+    def deploy(checkout: str, files: list[str], mode: int) -> tuple[list[str], set[str]]:
+        root = cluster.directory / checkout
+        for name in files:
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(CHECKOUT[name])
+            (root / name).chmod(mode)
+            os.utime(root / name, (mode, mode))
+        for program in (["-m", "tiflow", "deploy"], []):
+            env = os.environ | cluster.client_environment()
+            subprocess.run([sys.executable, *program, str(root / "app.py")], cwd=root, env=env, check=True)
+        blobs = {path.name for path in cluster.directory.glob("*/**/blobs/**/" + "?" * 64)}
+        return [client.schedules.get(name).version for name in names], blobs
+
+    versions, blobs = deploy("one", list(CHECKOUT), 0o644)
+    other_versions, other_blobs = deploy("deeper/two", list(CHECKOUT)[::-1], 0o600)
+    assert other_versions == versions
+    assert set() < other_blobs <= blobs
+    modules, directory, (line, size) = (client.start(name).result() for name in names)
+    assert (modules, directory, size) == ("beside the module", 40_000, 40_000)
+    assert line.startswith("return traceback")
 
 
 def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):

@@ -24,7 +24,7 @@ from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
 from tiflow.spec.python import calls, code, last_resort, pickler, running, versions
-from tiflow.spec.python.reducers import MAIN_NAMES
+from tiflow.spec.python.reducers import MAIN_NAMES, without_script_directory
 
 CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
 UPLOADS_KEPT = 32
@@ -59,7 +59,8 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = specs.with_jobs(job._job_options(), lambda follow_up: spec_of(client, follow_up, Arguments(), upload))
-    work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
+    with without_script_directory():
+        work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
     _forget_reloaded()
     modules = b"" if has_files else _own_modules(work.path, len(sys.modules))

@@ -94,7 +94,9 @@ class Functions:
         """The part of the client that replays jobs is called like a function of the user."""
         if self._code is None:
             data = work.code
-            self._code = code.install(data if isinstance(data, bytes) else packing.read_file(batch.blob_dir, data))
+            if not isinstance(data, bytes):
+                data = packing.read_file(batch.blob_dir, data)
+            self._code = code.install(data, last_resort.split(work.path)[0])
         if self._code.pickled and (batch.spec.name == MASTER_GROUP or self._submitted[0] != batch.job_uid):
             self._pickle_loader().begin()  # each replay begins with the same globals of the script
             self._submitted = batch.job_uid, self._load(work, self._code.pickled, self._code.main)

@@ -297,7 +297,7 @@ def describe_problem_globals(value: object) -> list[str]:
 
 def dump_main() -> bytes:
     """Pickle the arguments of this process and the current definitions of its `__main__`, for `script.enter`."""
-    argv = [os.fsencode(str(argument)) for argument in sys.argv]
+    argv = [os.fsencode(reducers.file_name(str(argument))) for argument in sys.argv]
     whole = sum(map(len, argv)) <= ARGV_BYTES_MAX
     package = getattr(sys.modules["__main__"], "__package__", None) or ""
     return msgpack.encode(script.Origin(argv if whole else argv[:1], _define(), package))

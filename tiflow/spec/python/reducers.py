@@ -7,11 +7,14 @@ preserve details that it loses (attributes of exceptions, file names in tracebac
 import functools
 import io
 import pickle
+import posixpath
 import sys
 import threading
 import typing
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType
 from typing import Any, NewType, ParamSpec, TypeAlias
@@ -30,6 +33,7 @@ LOCAL: Mapping[type, Callable[[], Any]] = {
     for make in (threading.Lock, threading.RLock, threading.local, threading.Event, threading.Condition)
 }
 
+_hides_directory = ContextVar("hides_directory", default=False)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()
 _clears: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  #: number of calls of `cache_clear`
@@ -105,7 +109,30 @@ def _type_alias(obj: Any) -> Any:
 
 def _code(obj: CodeType) -> Reduced:
     """Keep the file name, which tracebacks show."""
-    return _make_code, (obj.co_filename, *cloudpickle.Pickler.dispatch_table[CodeType](obj))
+    if (name := file_name(obj.co_filename)) != obj.co_filename:
+        obj = obj.replace(co_filename=name)
+    return _make_code, (name, *cloudpickle.Pickler.dispatch_table[CodeType](obj))
+
+
+@contextmanager
+def without_script_directory() -> Iterator[None]:
+    """Within the block, pickles do not depend on the directory in which the script is."""
+    token = _hides_directory.set(True)
+    try:
+        yield
+    finally:
+        _hides_directory.reset(token)
+
+
+def file_name(path: str) -> str:
+    """Return the name that a file has in pickles. Tracebacks look for a relative name in the import path."""
+    if not _hides_directory.get():
+        return path
+    main = vars(sys.modules["__main__"])
+    if path not in (main.get("__file__"), *sys.argv[:1]):
+        return path
+    package = main.get("__package__") or ""
+    return posixpath.join(*package.split("."), Path(path).name)
 
 
 def _make_code(filename: str, make: Callable[..., CodeType], args: tuple[Any, ...]) -> CodeType:
