@@ -89,6 +89,8 @@ class Leadership:
         leader = Leader(term, context.replica, archive, context.secrets, context.comparison, traces)
         context.set_leader(leader, archive)
         try:
-            await first(leader.run(), self._services.masters.upgrade.run())
+            async with Scope("backups") as scope:
+                scope.spawn(self._services.storage.backups.run())  # only now: the leader knows where the blobs are
+                await first(leader.run(), self._services.masters.upgrade.run())
         finally:
             context.set_leader(None)

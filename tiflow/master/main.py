@@ -141,7 +141,7 @@ class _Master:
         blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve_bytes)
         blob_store = Store(f"master {config.name}", blob_files)
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
-        storage = StorageService(replica, copy, directory, restore=restore)
+        storage = StorageService(context, copy, directory, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
         self._feed = Feed(machine, context.archived, self._feed_status)

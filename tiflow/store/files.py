@@ -10,6 +10,7 @@ import hashlib
 import os
 import re
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -83,6 +84,15 @@ class BlobFiles:
                 else:
                     path.unlink()
         return found
+
+    def intact_files(self) -> Iterator[tuple[Key, Path]]:
+        """Yield the blobs that match their names, without changing anything. This needs no `open`."""
+        for path in Path(self.root).glob("*.*/*"):
+            if _is_digest(path.name):
+                with path.open("rb") as file:
+                    blob = Blob(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
+                if blob.sha256 == path.name:
+                    yield Key(path.parent.name.rpartition(".")[0], blob), path
 
     def directory(self, project: str) -> str:
         """Return the directory of a project; "" before `make_directory`. This does not block."""

@@ -13,7 +13,6 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tiflow.master.archive import backup as backup_file
 from tiflow.rpc import api
 
 ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
@@ -150,8 +149,9 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
         cluster.kill("m1")
 
     for number, damaged in enumerate(damaged_copies(tmp_path / "online")):
-        with pytest.raises(tiflow.TiflowError, match=damaged.name):
-            backup_file.verify(damaged, tmp_path / f"scratch-{number}")
+        done = cluster.cli("cluster", "backup", "verify", str(damaged))
+        assert done.returncode, number
+        assert damaged.name in done.stderr or "result: incomplete" in " ".join(done.stdout.split())
 
 
 def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path):
@@ -169,7 +169,9 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
     shutil.rmtree(directory)
     address = cluster.addresses["m1"]
     own = "--data-dir", str(directory), "--advertise-addr", address, "--peers", address
-    assert "use --allow-loss" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own).stderr
+    refused = cluster.cli("raft", "restore", str(tmp_path / "offline"), *own)
+    assert "use --allow-loss" in refused.stderr
+    assert "job active of project default: 1 of its checkpoints" in refused.stdout
     assert (
         "without the values" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
     )

@@ -1,7 +1,7 @@
 """The storage of a master: its background loops, the archive of each term, and the requests about them."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -11,8 +11,9 @@ import structlog
 from msgspec import msgpack
 
 from tiflow.daemon.tasks import Scope, first
-from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied, TiflowError
+from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied, TiflowError
 from tiflow.master.archive import backup as backup_file
+from tiflow.master.archive import backup_blobs
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
@@ -22,7 +23,7 @@ from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.archive.takeover import Takeover
 from tiflow.master.archive.values import Values
-from tiflow.master.replica.replica import Replica
+from tiflow.master.context import Context
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
@@ -30,6 +31,7 @@ from tiflow.raft import backup
 from tiflow.rpc import api
 from tiflow.sched.state.commands import ReleaseFiles
 from tiflow.security.principal import Caller
+from tiflow.spec.blobs import Key
 
 RELEASE_S = 2.0
 
@@ -40,12 +42,14 @@ class StorageService:
     """With `restore`, a new cluster takes over the jobs in the metadata database. Raises InvalidArgument if the
     settings of that database are invalid."""
 
-    def __init__(self, replica: Replica, copy: ArchiveCopy, directory: Path, *, restore: bool) -> None:
+    def __init__(self, context: Context, copy: ArchiveCopy, directory: Path, *, restore: bool) -> None:
+        replica = context.replica
         config, raft = replica.config, replica.raft
         if restore and not config.metadata.url:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         self.archive: Archive | None = None  #: while this master is the leader
         self.backups = ScheduledBackups(config, lambda: raft.cluster_id, self._backup_parts, replica.clocks)
+        self._context = context
         self._config = config
         self._raft = raft
         self._machine = replica.machine
@@ -136,7 +140,7 @@ class StorageService:
                     archive.checkpoints,
                 )
                 await takeover.run(scope, wanted=self._restore)
-            for loop in (archive.run(), self.backups.run(), self._release_files(term)):
+            for loop in (archive.run(), self._release_files(term)):
                 scope.spawn(loop)
             self.archive = archive
             try:
@@ -156,25 +160,43 @@ class StorageService:
         parts = self._backup_parts(state_only=request.state_only)
         return as_file(parts) if request.as_file else parts
 
-    async def _backup_parts(self, *, state_only: bool = False) -> AsyncGenerator[bytes, None]:
-        """Yield the parts of a backup of the current state; see `backup_file`."""
+    async def _backup_parts(
+        self, on_missing: Callable[[str], None] = lambda reason: None, *, state_only: bool = False
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the parts of a backup of the current state; see `backup_file`. Data that is missing does not end the
+        backup, because all the rest still needs one; `on_missing` is told the reason."""
+
+        def note_missing(reason: str) -> None:
+            log.error("backup_incomplete", throttle="backup", reason=reason)
+            on_missing(reason)
+
         await self._raft.barrier()
         if self.archive is None:
             raise NotLeader(None)
         async with self.archive.without_expiry():
             # no await in between: all describe the same state
             state, node, slices = self._machine.state, self._raft.status(), self._machine.snapshot()
-            until, names = (0, set()) if state_only else (state.archived, set(state.checkpoints.files))
+            head = backup.head(backup.online(node, self._members))
+            if state_only:
+                async for part in _state_parts(head, slices):
+                    yield part
+                return
+            until, names = state.archived, set(state.checkpoints.files)
+            jobs = [job for job in state.jobs.values() if not job.ended_at_ms]
+            schedules = [schedule.spec for schedule in state.schedules.values()]
             with self._values.kept(names):
-                yield backup.head(backup.online(node, self._members))
-                for data in slices:
-                    yield data
-                    await asyncio.sleep(0)
+                wanted = await backup_blobs.wanted_blobs(state, jobs, schedules)
+                with backup_blobs.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
+                    async for part in _state_parts(head, slices):
+                        yield part
+                    for part in backup_file.authority_parts(Path(self._config.data_dir)):
+                        yield part
+                    async for part in self._blob_parts(wanted, note_missing):
+                        yield part
                 for name in sorted(names):
                     value = await self._values.find(name)
-                    if value is None:  # all the rest still needs a backup
-                        reason = f"no master has the checkpoint {name}"
-                        log.error("backup_incomplete", throttle="backup", reason=reason)
+                    if value is None:
+                        note_missing(f"no master has the checkpoint {name}")
                     for part in backup_file.value_parts(name, value or b""):
                         yield part
             position = 0
@@ -183,6 +205,16 @@ class StorageService:
                 position = page.to
                 for part in backup_file.page_parts(page):
                     yield part
+
+    async def _blob_parts(self, wanted: dict[Key, bool], on_missing: Callable[[str], None]) -> AsyncIterator[bytes]:
+        context = self._context
+        for key, is_needed in wanted.items():
+            try:
+                async for data in backup_blobs.from_cluster(key, lambda: context.leader.blobs, context.channels):
+                    yield backup_file.blob_part(key, data)
+            except NotFound as error:
+                if is_needed:
+                    on_missing(str(error))
 
     # ---- other masters
 
@@ -202,3 +234,10 @@ class StorageService:
     def _check_master(self, cluster_id: str, caller: Caller) -> None:
         if not (caller.forwarded and cluster_id and cluster_id == self._raft.cluster_id):
             raise PermissionDenied("only the other masters of this cluster may call this method")
+
+
+async def _state_parts(head: bytes, slices: Iterable[bytes]) -> AsyncIterator[bytes]:
+    yield head
+    for data in slices:
+        yield data
+        await asyncio.sleep(0)

@@ -14,8 +14,9 @@ write. A job expires only after the mirror has confirmed that it has the job. `r
 both the archive and the mirror.
 
 There are two ways to recover from the loss of all disks. `backup` writes and restores a file with the state, the
-archive and the checkpoints (`scheduled_backups` and `backup_download` deliver it). `takeover` rebuilds the unfinished
-jobs from the mirror.
+archive, the checkpoints and the needed blobs, which `backup_blobs` reads from their holders. `scheduled_backups` and
+`backup_download` deliver the file, and `backup_check` names the jobs that could not continue after its restore.
+`takeover` rebuilds the unfinished jobs from the mirror.
 
 `tiflow.master.api.storage` builds these parts and runs their loops.
 """

@@ -1,32 +1,39 @@
 """Files of backups. All functions block.
 
-A backup of the state alone is the file of `raft.backup`. With an archive or large
-checkpoints, it is a ZIP file:
+A backup of the state alone is the file of `raft.backup`. With anything else, it is a ZIP file:
 
-    state               that file
-    archive/POSITION    msgpack of a `Page`
-    checkpoints/NAME    a value
+    state                       that file
+    authority                   the certificate of the CA, if the masters have created their own; never its key
+    checkpoints/NAME            a value
+    blobs/PROJECT/SHA256/SIZE   a blob. It is missing if it is shorter, because its holders have failed midway
+    archive/POSITION            msgpack of a `Page`
 
 The leader streams the parts of `raft.backup`, and then the other members, each in parts of PART, name, newline, data.
 """
 
+import hashlib
 import os
 import zipfile
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count, groupby, takewhile
 from pathlib import Path
 from typing import IO, Final
 
-from msgspec import Struct, msgpack
+from msgspec import Struct, convert, msgpack
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
-from tiflow.base.files import atomic_writer
+from tiflow.base.files import atomic_writer, sync_directory
+from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.master.archive import backup_blobs, backup_check
+from tiflow.master.archive.backup_check import Available, Problem
 from tiflow.master.archive.rows import record_of
+from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.meta.archive_file import ArchiveFile, Page
 from tiflow.meta.queries import unpack_archive
 from tiflow.meta.tables import reason
@@ -34,13 +41,19 @@ from tiflow.meta.value_files import ValueFiles, matches
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
+from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import History
+from tiflow.security.files import write_file
+from tiflow.security.tls import Credentials
+from tiflow.spec.blobs import Key
+from tiflow.store.files import BlobFiles, Incoming
 
 PART: Final = b"TIFPART1"
 CHUNK_BYTES: Final = 1 << 20
+SECRET_KEYS: Final = "secret-keys"
 
 
 def chunks(data: bytes) -> Iterator[bytes]:
@@ -53,6 +66,26 @@ def page_parts(page: Page) -> Iterator[bytes]:
 
 def value_parts(name: str, value: bytes) -> Iterator[bytes]:
     return (b"%bcheckpoints/%b\n%b" % (PART, name.encode(), chunk) for chunk in chunks(value))
+
+
+def blob_part(key: Key, data: bytes) -> bytes:
+    return b"%b%b\n%b" % (PART, _member_of(key).encode(), data)
+
+
+def _member_of(key: Key) -> str:
+    return f"blobs/{key.project}/{key.blob.sha256}/{key.blob.size_bytes}"
+
+
+def authority_parts(data_dir: Path) -> Iterator[bytes]:
+    if authority := _authority_in(data_dir):
+        yield b"%bauthority\n%b" % (PART, authority)
+
+
+def _authority_in(data_dir: Path) -> bytes:
+    """Return the certificate of the CA whose key is in a data directory; empty if there is none."""
+    if not has_own_authority(str(data_dir)):
+        return b""
+    return (data_dir / OWN_TLS / "ca.pem").read_bytes()
 
 
 def save(parts: Iterable[bytes], path: Path) -> Backup:
@@ -76,22 +109,27 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
         with zipfile.ZipFile(file, "w") as members:
             members.writestr("state", backup.encode(made))
             for name, pieces in groupby((part[len(PART) :].split(b"\n", 1) for part in same), lambda pair: pair[0]):
-                members.writestr(name.decode(), b"".join(data for _, data in pieces))
+                with members.open(name.decode(), "w", force_zip64=True) as member:
+                    member.writelines(data for _, data in pieces)
     assert made is not None, "the stream is empty"
     return made
 
 
-def parts_of_member(directory: Path) -> Iterator[bytes]:
-    """Yield the backup of the stopped master with this Raft directory, without damaged values and pages; see
-    `Reader.lacks`. Raises FailedPrecondition."""
+def parts_of_member(data_dir: Path, credentials: Credentials, warn: Callable[[str], None]) -> Iterator[bytes]:
+    """Yield the backup of a stopped master, without damaged data; see `inspect`. For the other arguments, see
+    `backup_blobs.from_stopped_master`. Raises FailedPrecondition."""
+    directory = data_dir / "raft"
     machine, changes = Machine(), dict[int, ArchiveChange]()
     machine.on_archived = changes.__setitem__  # not to its file: the last entries may never be committed
     made = backup.read_member(directory, machine)
     yield backup.head(replace(made, state=b""))
     yield made.state
+    yield from authority_parts(data_dir)
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
         for name in machine.state.checkpoints.files:  # another master of the majority has those that are missing
             yield from value_parts(name, ValueFiles(directory).read(name) or b"")
+        for key, data in backup_blobs.from_stopped_master(data_dir, machine.state, credentials, warn):
+            yield blob_part(key, data)
         page = Page(0, 0)
         with suppress(SQLAlchemyError):
             for page in _pages(file, min(file.extent().position, machine.state.archived)):
@@ -117,6 +155,9 @@ class Reader:
             self._page_names = sorted(name for name in self._names if name.startswith("archive/"))
             self.position = int(self._page_names[-1].removeprefix("archive/")) if self._page_names else 0
             self.backup = backup.decode(self._zip.read("state"), path) if self._zip else backup.load(path)
+            self.authority = self._zip.read("authority") if self._zip and "authority" in self._names else b""
+            self.checkpoints = {name.partition("/")[2] for name in self._names if name.startswith("checkpoints/")}
+            self.blobs = _blobs_in(self._zip) if self._zip else set()
 
     @cached_property
     def machine(self) -> Machine:
@@ -125,16 +166,6 @@ class Reader:
             machine = Machine()
             machine.restore(self.backup.state)
         return machine
-
-    def lacks(self, others: "Sequence[Reader]" = ()) -> str:
-        """Return what its master had lost or not yet copied, except values that `others` have; "": nothing."""
-        state = self.machine.state
-        names = self._names.union(*(other._names for other in others))
-        values = sum(f"checkpoints/{name}" not in names for name in state.checkpoints.files)
-        parts = [f"the values of {values} checkpoints"] if values else []
-        if self.position < state.archived:
-            parts.append(f"up to {state.archived - self.position} archived jobs")
-        return " and ".join(parts)
 
     def pages(self) -> Iterator[Page]:
         position = 0
@@ -156,6 +187,21 @@ class Reader:
                 raise ValueError(f"wrong hash of {name}")
         return value
 
+    def blob(self, key: Key) -> Iterator[bytes]:
+        """Yield the parts of one of `blobs`. The last part comes only if the hash is right."""
+        assert self._zip is not None
+        digest = hashlib.sha256()
+        with self._reading(), self._zip.open(_member_of(key)) as member:
+            data = member.read(CHUNK_BYTES)
+            digest.update(data)
+            while following := member.read(CHUNK_BYTES):
+                yield data
+                data = following
+                digest.update(data)
+            if digest.hexdigest() != key.blob.sha256:
+                raise ValueError(f"wrong hash of {_member_of(key)}")
+        yield data
+
     def close(self) -> None:
         if self._zip is not None:
             self._zip.close()
@@ -174,45 +220,160 @@ class Reader:
             raise InvalidArgument(f"{self.path}: is damaged ({error}); copy it again, or back up again") from None
 
 
+def _blobs_in(file: zipfile.ZipFile) -> set[Key]:
+    """Raises ValueError, also for a name that could lead out of the store."""
+    blobs = set()
+    for member in file.infolist():
+        if member.filename.startswith("blobs/"):
+            _, project, sha256, size = member.filename.split("/")
+            if member.file_size == int(size):
+                blobs.add(convert((project, (sha256, member.file_size)), Key))
+    return blobs
+
+
+class Findings(Struct, frozen=True):
+    """What a restore from some backups would lack."""
+
+    lacks: str  #: the checkpoints and archived jobs that the masters had lost or not yet copied; "": none
+    problems: list[Problem]
+
+    @property
+    def is_complete(self) -> bool:
+        return not self.lacks and not any(problem.is_loss for problem in self.problems)
+
+
+class WouldLose(FailedPrecondition):
+    """A restore was refused, and has written nothing."""
+
+    findings: Findings
+
+
+def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> Findings:
+    """Check the state of `newest`, with the data of `others` too. `keys` are directories like the data directory of a
+    master, in which the keys are; without any, what needs a key is named, but does not count as lost."""
+    state, readers = newest.machine.state, (newest, *others)
+    checkpoints = {name for reader in readers for name in reader.checkpoints}
+    lacks = []
+    if values := len(state.checkpoints.files.keys() - checkpoints):
+        lacks.append(f"the values of {values} checkpoints")
+    if newest.position < state.archived:
+        lacks.append(f"up to {state.archived - newest.position} archived jobs")
+    key_ids, authority = None, None
+    if keys:
+        key_ids = {id for one in keys for id in SecretKeys(one / SECRET_KEYS, (), Channels(None)).known}
+        authority = next(filter(None, map(_authority_in, keys)), b"")
+    blobs = {key for reader in readers for key in reader.blobs}
+    available = Available(blobs, checkpoints, key_ids, keeps_executors=not newest.backup.online)
+    problems = [
+        *backup_check.problems(state, available),
+        *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
+    ]
+    return Findings(" and ".join(lacks), problems)
+
+
 class Restored(Struct, frozen=True):
     identity: Identity
     backup: Backup
     state: State
-    lacks: str  #: see `Reader.lacks`
+    findings: Findings
 
 
 def restore(
-    paths: Sequence[Path], directory: Path, *, name: str, members: tuple[str, ...], allow_loss: bool = False
+    paths: Sequence[Path],
+    directory: Path,
+    *,
+    name: str,
+    members: tuple[str, ...],
+    allow_loss: bool = False,
+    keys: Path | None = None,
+    data_from: Sequence[Path] = (),
 ) -> Restored:
-    """Create the Raft directory of a master from backups; see `raft.backup.restore`. Raises TiflowError, OSError."""
+    """Create the Raft directory of a master from backups, and its blobs and keys beside it; see `raft.backup.restore`.
+
+    `keys` is a directory from which secret-keys/ and tls/ are copied. The backups in `data_from` only supply blobs
+    and checkpoints. Raises WouldLose unless `allow_loss` is set, other TiflowErrors, and OSError.
+    """
+    data_dir = directory.parent
     with ExitStack() as stack:
-        readers = [stack.enter_context(closing(Reader(path))) for path in paths]
-        backups = [reader.backup for reader in readers]
-        chosen = backup.newest(backups, allow_loss=allow_loss)
-        newest = max((one for one in readers if one.backup.state == chosen.state), key=lambda one: one.position)
+        readers = [stack.enter_context(closing(Reader(path))) for path in (*paths, *data_from)]
+        backups = [reader.backup for reader in readers[: len(paths)]]
+        chosen = backup.newest(backups, allow_loss=True)
+        same = (one for one in readers[: len(paths)] if one.backup.state == chosen.state)
+        newest = max(same, key=lambda one: one.position)
+        findings = inspect(newest, readers, [keys or data_dir, data_dir])
+        if not allow_loss:
+            _check_no_loss(newest.path, backups, findings)
+        key_files = _key_files(keys, data_dir) if keys else {}
         state = newest.machine.state
-        if (lacking := newest.lacks(readers)) and not allow_loss:
-            raise FailedPrecondition(
-                f"{newest.path}: lacks {lacking}; add the backups of other masters, or use --allow-loss"
-            )
         _begin_history(state, chosen.cluster_id, lacks_jobs=newest.position < state.archived)
         chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
-            values = ValueFiles(directory)
-            values.open()
-            for file in state.checkpoints.files:
-                if value := next(filter(None, (reader.value(file) for reader in readers)), None):
-                    values.write(file, value)
-            with closing(ArchiveFile(directory)) as archive:
-                try:
-                    for page in newest.pages():
-                        archive.write(page)
-                except SQLAlchemyError as error:
-                    raise FailedPrecondition(f"{archive.path}: {reason(error)}") from None
+            _write_blobs(readers, data_dir)  # first: after a failure, `directory` is still empty for the next try
+            for path, content in key_files.items():
+                write_file(path, content)
+            _write_checkpoints_and_archive(newest, readers, directory)
 
         identity = backup.restore(chosen, backups, directory, name=name, members=members, add_files=add_files)
-    return Restored(identity, chosen, state, lacking)
+    return Restored(identity, chosen, state, findings)
+
+
+def _check_no_loss(path: Path, backups: Sequence[Backup], findings: Findings) -> None:
+    """One refusal names all losses, because --allow-loss accepts all of them."""
+    reasons = []
+    try:
+        backup.newest(backups)
+    except FailedPrecondition as error:
+        reasons.append(str(error))
+    if findings.lacks:
+        reasons.append(f"{path}: lacks {findings.lacks}; add the backups of other masters, or use --allow-loss")
+    if losses := [problem for problem in findings.problems if problem.is_loss]:
+        names = ", ".join(f"{one.kind} {one.name}" for one in losses[:3])
+        if len(losses) > 3:
+            names += " and others"
+        reasons.append(f"{path}: data or keys are missing for {names}; follow the remedies, or use --allow-loss")
+    if reasons:
+        refusal = WouldLose(". ".join(reasons))
+        refusal.findings = findings
+        raise refusal
+
+
+def _key_files(keys: Path, data_dir: Path) -> dict[Path, bytes]:
+    """Return the files to copy, by their new path. Raises AlreadyExists, because a key is never overwritten."""
+    files = {}
+    for name in (SECRET_KEYS, OWN_TLS):
+        for path in filter(Path.is_file, (keys / name).rglob("*")):
+            target = data_dir / path.relative_to(keys)
+            files[target] = path.read_bytes()
+            if target.exists() and target.read_bytes() != files[target]:
+                raise AlreadyExists(f"{target}: differs from {path}; move {data_dir / name} away, or omit --keys")
+    return files
+
+
+def _write_checkpoints_and_archive(newest: Reader, readers: Sequence[Reader], directory: Path) -> None:
+    values = ValueFiles(directory)
+    values.open()
+    for file in newest.machine.state.checkpoints.files:
+        if value := next(filter(None, (reader.value(file) for reader in readers)), None):
+            values.write(file, value)
+    with closing(ArchiveFile(directory)) as archive:
+        try:
+            for page in newest.pages():
+                archive.write(page)
+        except SQLAlchemyError as error:
+            raise FailedPrecondition(f"{archive.path}: {reason(error)}") from None
+
+
+def _write_blobs(readers: Sequence[Reader], data_dir: Path) -> None:
+    files = BlobFiles(str(data_dir / "blobs"), 0)
+    sources = {key: reader for reader in reversed(readers) for key in reader.blobs}
+    for key, reader in sources.items():
+        files.make_directory(key.project)
+        incoming = Incoming(key.blob, files.path(key))
+        for data in reader.blob(key):
+            incoming.append(data)
+    for project in {key.project for key in sources}:
+        sync_directory(files.directory(project))
 
 
 def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
@@ -224,35 +385,46 @@ def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
         state.histories = (*earlier, replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs))
 
 
-def verify(path: Path, scratch: Path) -> tuple[Restored, int]:
-    """Restore a backup into an empty directory, read it back, and compare both. Return the restored cluster
-    and the number of its archived jobs. Raises TiflowError, OSError."""
-    restored = restore([path], scratch, name="verify", members=("verify",), allow_loss=True)
-    machine, jobs = Machine(), set()
-    machine.state = restored.state
+def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restored, int]:
+    """Restore a backup into an empty directory, read it back, and compare both. Blobs are only checked against their
+    hashes, so they need no room. Return the restored cluster and the number of its archived jobs. Raises TiflowError
+    if the backup is damaged, and OSError."""
+    with closing(Reader(path)) as reader:
+        findings = inspect(reader, keys=[keys] if keys else [])
+        for key in reader.blobs:
+            deque(reader.blob(key), maxlen=0)
+        made, state = reader.backup, reader.machine.state
+        add_files = partial(_write_checkpoints_and_archive, reader, [reader], scratch)
+        identity = backup.restore(made, [made], scratch, name="verify", members=("verify",), add_files=add_files)
+        archived = _compare(reader, scratch)
+    return Restored(identity, made, state, findings), archived
+
+
+def _compare(reader: Reader, scratch: Path) -> int:
+    """Compare a restored directory with its backup. Return the number of archived jobs."""
+    state, jobs = reader.machine.state, set()
 
     def check(holds: bool, what: str) -> None:
         if not holds:
-            raise FailedPrecondition(f"{path}: {what} is missing or different after a restore; back up again")
+            raise FailedPrecondition(f"{reader.path}: {what} is missing or different after a restore; back up again")
 
-    check(backup.read_member(scratch, Machine()).state == b"".join(machine.snapshot()), "the state")
-    for name in restored.state.checkpoints.files:
+    check(backup.read_member(scratch, Machine()).state == b"".join(reader.machine.snapshot()), "the state")
+    for name in reader.checkpoints.intersection(state.checkpoints.files):
         check(ValueFiles(scratch).read(name) is not None, f"the checkpoint file {name}")
-    with closing(Reader(path)) as reader, closing(ArchiveFile(scratch)) as file:
-        check(reader.position == restored.state.archived, "a part of the archive")
+    with closing(ArchiveFile(scratch)) as file:
         expected: dict[int, int] = {}  # checksums of the bodies, by uid
         for record in (record for page in reader.pages() for _, record in page.changes):
             if record.deleted:
                 expected.pop(record.uid, None)
             elif record.body:
                 expected[record.uid] = zlib.crc32(record.body)
-        for record in (record for page in _pages(file, restored.state.archived) for _, record in page.changes):
+        for record in (record for page in _pages(file, reader.position) for _, record in page.changes):
             if record.body and record.job is not None:
                 same = expected.get(record.uid) == zlib.crc32(record.body) and _is_readable(record.body)
                 check(same, f"the archived job {record.job.id}")
                 jobs.add(record.uid)
     check(jobs == expected.keys(), "an archived job")
-    return restored, len(jobs)
+    return len(jobs)
 
 
 def _is_readable(body: bytes) -> bool:

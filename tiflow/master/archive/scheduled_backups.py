@@ -1,6 +1,7 @@
 """Backups at intervals, which the leader writes to a directory or a URL of fsspec.
 
-The names of the files contain their times, so a new leader knows when the next one is due.
+The names of the files contain their times, so a new leader knows when the next one is due. The name also shows
+whether a backup is incomplete, so that a series of incomplete backups never displaces the last complete one.
 """
 
 import asyncio
@@ -8,7 +9,7 @@ import os
 import re
 import shutil
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -19,6 +20,7 @@ from typing import Any, TypeVar
 import structlog
 
 from tiflow.base.clock import Clock
+from tiflow.base.files import sync_directory
 from tiflow.config.master import MasterConfig
 from tiflow.errors import NoSpace
 from tiflow.master.archive import backup as backup_file
@@ -26,7 +28,8 @@ from tiflow.master.archive import backup as backup_file
 RETRY_S = 60.0
 RESERVE_BYTES = 256 << 20  #: a backup leaves this much free, because the log may be on the same disk
 _TIME = "%Y%m%dT%H%M%SZ"
-_NAME = re.compile(r"tiflow-(?P<cluster>[\w-]+)-(?P<time>\d{8}T\d{6}Z)\.backup")
+_NAME = re.compile(r"tiflow-(?P<cluster>[\w-]+)-(?P<time>\d{8}T\d{6}Z)(\.incomplete)?\.backup")
+_INCOMPLETE = ".incomplete.backup"
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -53,40 +56,45 @@ class Destination:
                     found.append((int(at.timestamp()) * 1_000, path))
         return sorted(found)
 
-    def add(self, parts: Iterator[bytes], cluster_id: str, at_ms: int, scratch: Path) -> str:
-        """Write a backup and return its path. One for a remote store is first written to the directory `scratch`."""
-        path = f"{self.path}/tiflow-{cluster_id}-{datetime.fromtimestamp(at_ms // 1_000, UTC):{_TIME}}.backup"
+    def add(self, parts: Iterator[bytes], missing: Sequence[str], cluster_id: str, at_ms: int, scratch: Path) -> str:
+        """Write a backup and return its path. `missing` is filled while `parts` is read. A backup for a remote store
+        is first written to the directory `scratch`."""
+        name = f"tiflow-{cluster_id}-{datetime.fromtimestamp(at_ms // 1_000, UTC):{_TIME}}"
+        draft = f"{self.path}/.{name}.tmp"
         if self.is_local:
             os.makedirs(self.path, 0o700, exist_ok=True)
-            for incomplete in Path(self.path).glob(f".tiflow-{cluster_id}-*.tmp"):  # drafts of `atomic_writer`
+            for abandoned in Path(self.path).glob(f".*tiflow-{cluster_id}-*.tmp"):  # also those of `atomic_writer`
                 with suppress(OSError):
-                    incomplete.unlink()
-            backup_file.save(_within_space(parts, self.path), Path(path))
-            return path
-        shutil.rmtree(scratch, ignore_errors=True)
-        scratch.mkdir(0o700)
-        try:
-            backup_file.save(_within_space(parts, str(scratch)), scratch / "backup")
-            self.files.makedirs(self.path, exist_ok=True)
-            self.files.put_file(str(scratch / "backup"), f"{path}.tmp")
-            self.files.mv(f"{path}.tmp", path)
-        finally:
+                    abandoned.unlink()
+            backup_file.save(_within_space(parts, self.path), Path(draft))
+        else:
             shutil.rmtree(scratch, ignore_errors=True)
+            scratch.mkdir(0o700)
+            try:
+                backup_file.save(_within_space(parts, str(scratch)), scratch / "backup")
+                self.files.makedirs(self.path, exist_ok=True)
+                self.files.put_file(str(scratch / "backup"), draft)
+            finally:
+                shutil.rmtree(scratch, ignore_errors=True)
+        path = f"{self.path}/{name}{_INCOMPLETE if missing else '.backup'}"
+        self.files.mv(draft, path)
+        if self.is_local:
+            sync_directory(self.path)
         return path
 
 
 class ScheduledBackups:
-    """Writes the backups that `[backup]` asks for. `parts` streams one."""
+    """Writes the backups that `[backup]` asks for. `parts` streams one, and reports missing data to its argument."""
 
     def __init__(
         self,
         config: MasterConfig,
         cluster_id: Callable[[], str],
-        parts: Callable[[], AsyncIterator[bytes]],
+        parts: Callable[[Callable[[str], None]], AsyncIterator[bytes]],
         clock: Clock,
     ) -> None:
         self.last_at_ms = 0  #: time of the newest backup; 0: none is known
-        self.error = ""  #: why the last attempt has failed
+        self.error = ""  #: why the last attempt has failed, or that its backup is incomplete
         self._settings = config.backup
         self._scratch = Path(config.data_dir, "backup.tmp")
         self._cluster_id = cluster_id
@@ -99,28 +107,36 @@ class ScheduledBackups:
         loop, every_s = asyncio.get_running_loop(), self._settings.every.seconds
         while self._settings.to:
             try:
-                self.last_at_ms = await _in_daemon_thread(partial(self._back_up_if_due, loop, self._clock.now_ms()))
+                back_up = partial(self._back_up_if_due, loop, self._clock.now_ms())
+                self.last_at_ms, path = await _in_daemon_thread(back_up)
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 self.error = str(error) or type(error).__name__
                 log.error("backup_failed", reason=self.error)
                 await asyncio.sleep(min(RETRY_S, every_s))
             else:
                 self.error = ""
+                if path.endswith(_INCOMPLETE):
+                    self.error = f"{path} lacks data; `tiflow cluster backup verify` names the jobs that need it"
                 await asyncio.sleep(max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000))
 
-    def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> int:
-        """Return the time of the newest backup."""
+    def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> tuple[int, str]:
+        """Return the time and the path of the newest backup."""
         with self._writing:
             destination, cluster_id = Destination(self._settings.to), self._cluster_id()
             # a file from a clock that was ahead must neither delay new backups nor displace them
             earlier = [one for one in destination.backups(cluster_id) if one[0] <= now_ms]
             if earlier and now_ms < earlier[-1][0] + self._settings.every.ms:
-                return earlier[-1][0]
-            path = destination.add(_from_loop(self._parts(), loop), cluster_id, now_ms, self._scratch)
+                return earlier[-1]
+            missing: list[str] = []
+            parts = _from_loop(self._parts(missing.append), loop)
+            path = destination.add(parts, missing, cluster_id, now_ms, self._scratch)
             log.info("backup_written", file=path)
-            for _, old in earlier[: max(0, len(earlier) + 1 - self._settings.keep)]:
-                destination.files.rm_file(old)
-            return now_ms
+            paths = [*(old for _, old in earlier), path]
+            complete = [one for one in paths if not one.endswith(_INCOMPLETE)]
+            for old in paths[: -self._settings.keep]:
+                if old not in complete[-1:]:
+                    destination.files.rm_file(old)
+            return now_ms, path
 
 
 def _within_space(parts: Iterator[bytes], directory: str) -> Iterator[bytes]:

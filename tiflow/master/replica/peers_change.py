@@ -23,8 +23,9 @@ def check_same_peers(config: MasterConfig) -> None:
         f"mv {directory} {directory}.old"
     )
     restore = (
+        "(umask 077 && mkdir -p keys.tmp && tar -C keys.tmp -xf keys.tar) && "
         f"tiflow raft restore single.backup --data-dir {directory} --advertise-addr {config.advertise_addr} "
-        f"--peers {peers} && tar -C {directory} -xf keys.tar && rm keys.tar"
+        f"--peers {peers} --keys keys.tmp && rm -r keys.tmp keys.tar"
     )
     raise FailedPrecondition(
         f"data-dir = {config.data_dir}: belongs to a master that ran alone, and peers cannot be added to it. Stop "

@@ -43,7 +43,7 @@ container:
       # only a verified backup gets its name and displaces an old one
       trap 'rm -f "$HOSTNAME.tmp"' EXIT
       /tiflow cluster backup "$HOSTNAME.tmp"
-      /tiflow cluster backup verify "$HOSTNAME.tmp"
+      /tiflow cluster backup verify "$HOSTNAME.tmp" || { mv -v "$HOSTNAME.tmp" "$PREFIX.incomplete"; exit 1; }
       mv -v "$HOSTNAME.tmp" "$PREFIX-`date -u +%Y%m%dT%H%M%SZ`.backup"
       ls "$PREFIX"-????????T??????Z.backup | head -n "-$KEEP" | xargs -r rm -v
   env:

@@ -1,0 +1,170 @@
+"""Backups contain the code and data of unfinished jobs and of schedules, or they name what would be lost."""
+
+import json
+import os
+import shutil
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow.spec.model import After, Command, GroupSpec, JobSpec
+
+pytestmark = pytest.mark.tier(2)
+
+SHOP = """
+import hashlib, os, pathlib, tiflow
+PADDING = {padding!r}
+
+@tiflow.task
+def large():
+    return os.urandom(1_500_000)
+
+@tiflow.task
+def charge(name, data):
+    with open({ledger!r}, "a") as file:
+        print(name, tiflow.current_step().key, hashlib.sha256(data).hexdigest(), os.environ["CARD"], file=file)
+
+@tiflow.job
+def payment(name, data):
+    tiflow.wait_for_signal("pay")
+    charge(name, data)
+
+@tiflow.job
+def shipment(name):
+    charge(name, b"")
+
+@tiflow.job(secrets={{"CARD": "card"}})
+def order(name, argument):
+    value = large()
+    payment.options(id=f"payment-{{name}}").submit(f"{{name}}/payment", value + argument).result()
+    shipment.submit(f"{{name}}/shipment").result()
+    charge.submit(f"{{name}}/order", value).result()
+
+@tiflow.job(working_dir=os.path.dirname(__file__), cron="@yearly")
+def report():
+    return pathlib.Path("report.txt").read_text()
+"""
+
+
+def run(cluster: Cluster, *args: object) -> tuple[int, dict[str, Any]]:
+    done = cluster.cli(*map(str, args), "--json")
+    assert done.stdout, done.stderr
+    return done.returncode, json.loads(done.stdout)
+
+
+def restore(cluster: Cluster, name: str, *args: object) -> tuple[int, dict[str, Any]]:
+    where = ["--data-dir", cluster.data_dir(name), "--advertise-addr", cluster.addresses[name]]
+    return run(cluster, "cluster", "restore", *args, *where, "--peers", cluster.master_addrs)
+
+
+def named(report: dict[str, Any], key: str = "cannot_continue") -> set[str]:
+    assert all(one["reason"] and one["remedy"] for one in report[key])
+    return {f"{one['kind']} {one['name']}" for one in report[key]}
+
+
+def blob_files(cluster: Cluster, name: str) -> list[Path]:
+    return list(cluster.data_dir(name).glob("**/blobs/*/" + "?" * 64))
+
+
+def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    old = new_cluster(masters=1, executors=1, slots=3)
+    client, checkout, ledger, backup = old.client(), tmp_path / "checkout", tmp_path / "ledger", tmp_path / "backup"
+    checkout.mkdir()
+    (checkout / "shop.py").write_text(SHOP.format(padding=os.urandom(6_000).hex(), ledger=str(ledger)))
+    (checkout / "report.txt").write_text("all is well")
+    client.secrets.put("default/card", "4242")
+    old.cli("deploy", str(checkout / "shop.py"), check=True)
+    client.start("order", "a", os.urandom(200_000), id="a")
+    eventually(lambda: any("signal pay" in one for one in client.get("payment-a").waiting), retry=(tiflow.NotFound,))
+    items = [os.urandom(100).hex() for _ in range(400)]
+    client.run_python("builtins:len", items, id="items", selectors=["new"])
+    old.cli("cluster", "backup", str(backup), check=True)
+    shutil.copytree(old.data_dir("m1") / "secret-keys", tmp_path / "keys/secret-keys")
+    client.signal("payment-a", "pay")
+    client.result("a")
+    charged = ledger.read_text().splitlines()
+
+    old.kill_host("e1")
+    old.kill("m1")
+    for directory in (old.data_dir("e1"), old.data_dir("m1"), checkout):
+        shutil.rmtree(directory)
+    ledger.unlink()
+
+    new = Cluster(masters=3, executors=0, slots=3)
+    needs_key = {"job a", "job payment-a", "schedule order", "secret default/card"}
+    code, report = run(new, "cluster", "backup", "verify", backup)
+    assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key)
+    code, report = restore(new, "m1", backup)
+    assert (code, named(report), new.data_dir("m1").exists()) == (5, needs_key, False)
+    for name in new.masters:
+        assert restore(new, name, backup, "--keys", tmp_path / "keys")[1]["result"] == "ok"
+    client = new_cluster(new).client()
+    new.add_executor("e9", labels={"new": "yes"})
+    client.signal("payment-a", "pay")
+
+    assert client.wait("a", timeout_s=60).state == "Finished"
+    assert len({line.split()[1] for line in charged}) == 3
+    assert ledger.read_text().splitlines() == charged
+    assert [result.value for result in client.results("items")] == [200] * 400
+    assert client.start("report").result() == "all is well"
+
+
+def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    old = new_cluster(masters=1, executors=1, tls=True)
+    client = old.client()
+    client.run_python("builtins:len", [os.urandom(700_000)], id="on-master", selectors=["new"])
+    (on_master,) = blob_files(old, "m1")
+    client.run_python("builtins:len", [os.urandom(1_300_000)], id="on-executor", selectors=["new"])
+    old.kill("m1", signal.SIGTERM)
+    (on_executor,) = (path for path in blob_files(old, "m1") if path != on_master)
+    on_executor.write_bytes(bytes(on_executor.stat().st_size))
+    next(path for path in blob_files(old, "e1") if path.name == on_master.name).unlink()
+
+    certificate = ["--ca-path", "certificates/ca.pem", "--cert-path", "certificates/m1.pem"]
+    certificate += ["--key-path", "certificates/m1-key.pem"]
+    whole, partial = tmp_path / "whole", tmp_path / "partial"
+    assert run(old, "raft", "backup", old.data_dir("m1"), whole, *certificate)[1]["result"] == "ok"
+    old.kill_host("e1")
+    assert named(run(old, "raft", "backup", old.data_dir("m1"), partial, *certificate)[1]) == {"job on-executor"}
+
+    new = Cluster(masters=1, executors=0)
+    for code, expected in ((1, run(new, "cluster", "backup", "verify", partial)), (5, restore(new, "m1", partial))):
+        assert (expected[0], named(expected[1])) == (code, {"job on-executor"})
+    assert restore(new, "m1", partial, "--data-from", whole)[1]["result"] == "ok"
+    client = new_cluster(new).client()
+    new.add_executor("e9", labels={"new": "yes"})
+    assert (client.result("on-master"), client.result("on-executor")) == (700_000, 1_300_000)
+
+
+def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_one(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    directory = tmp_path / "backups"
+    config = {"backup": {"to": str(directory), "every": "1s", "keep": 1}}
+    cluster = new_cluster(masters=1, executors=1, master_config=config)
+    client = cluster.client()
+    first = GroupSpec("first", Command(("touch", "out")), outputs=("out",))
+    second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
+    for policy in ("rerun", "fail"):
+        client.submit(JobSpec(policy, (first, second), on_lost_result=policy))
+    eventually(lambda: client.get("rerun").progress.succeeded and client.get("fail").progress.succeeded)
+    client.run_python("builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
+    for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
+        path.unlink()
+
+    eventually(lambda: "lacks data" in client.cluster_status().metadata.backup_error)
+    seen = set(directory.glob("*.incomplete.backup"))
+    eventually(lambda: seen.isdisjoint(directory.iterdir()))
+    cluster.kill("m1")
+    assert len([path for path in directory.glob("*.backup") if "incomplete" not in path.name]) == 1
+    code, report = run(cluster, "cluster", "backup", "verify", directory)
+    assert (code, named(report), named(report, "at_risk")) == (1, {"job lost", "job fail"}, {"job rerun"})

@@ -1,0 +1,149 @@
+"""Reads the blobs that a backup needs from their holders, one part at a time.
+
+The leader knows the holders of each blob. The backup of a stopped master has no leader to ask, so it takes all blobs
+in that master's store, and asks the executors for the other needed blobs.
+"""
+
+import asyncio
+import hashlib
+import math
+import os
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from time import monotonic
+
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import NotFound, ResourceExhausted, TiflowError
+from tiflow.master.blobs.catalog import Catalog
+from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.query.blobs import Use, job_blobs, needed_blobs
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
+from tiflow.security.tls import Credentials
+from tiflow.spec.blobs import PART_BYTES, Key, Route
+from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.model import JobSpec
+from tiflow.store.files import BlobFiles
+from tiflow.store.holder import READ_S_MAX
+
+HOLDERS_WAIT_S = 0.1
+
+
+async def wanted_blobs(state: State, jobs: Iterable[Job], schedules: Iterable[JobSpec]) -> dict[Key, bool]:
+    """Return the blobs of these unfinished jobs and schedules, and whether they cannot continue without each blob.
+
+    The state changes while it is read, so the blobs of calls that have ended are included: such a call may still be
+    running in the backup, or may have to run again because its result is lost.
+    """
+    wanted: dict[Key, bool] = {}
+    async for spec in in_slices(schedules):
+        wanted |= {Key(spec.project, one.blob): True for group in all_groups(spec) for one in group.attachments}
+    async for job in in_slices(jobs):
+        for key, use in job_blobs(state, job).items():
+            wanted[key] = wanted.get(key, False) or use == Use.ACTIVE
+    return wanted
+
+
+@contextmanager
+def leased(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
+    """Keep blobs during the block, even if their jobs are deleted meanwhile."""
+    by_project: dict[str, list[Key]] = {}
+    for key in keys:
+        by_project.setdefault(key.project, []).append(key)
+    prefix = f"backup-{os.urandom(16).hex()}"
+    for project, own in by_project.items():
+        with suppress(ResourceExhausted):  # a blob that disappears is then reported as missing
+            catalog.lease(f"{prefix}-{project}", project, own, math.inf, monotonic())
+    try:
+        yield
+    finally:
+        for project in by_project:
+            catalog.end_lease(f"{prefix}-{project}", monotonic())
+
+
+class _Download:
+    """A blob that is being read. If a holder fails, another holder continues at the same offset."""
+
+    def __init__(self, key: Key, channels: Channels) -> None:
+        self.is_complete = False
+        self._key = key
+        self._channels = channels
+        self._offset = 0
+        self._hash = hashlib.sha256()
+
+    async def next_part(self, route: Route) -> bytes:
+        """Raises TiflowError. The last part of damaged data is never returned, so the blob stays incomplete."""
+        project, blob = self._key
+        request = api.ReadBlobs(route.holder, project, (blob,), self._offset)
+        parts = await self._channels.ask_holder(route, request, READ_S_MAX)
+        if not parts or (blob.size_bytes and not parts[0].data):
+            raise NotFound(f"{route.address} has sent no data")
+        data, digest = parts[0].data, self._hash.copy()
+        digest.update(data)
+        offset = self._offset + len(data)
+        if offset >= blob.size_bytes and (digest.hexdigest(), offset) != blob:
+            raise NotFound(f"the data from {route.address} is damaged")
+        self._offset, self._hash = offset, digest
+        self.is_complete = offset == blob.size_bytes
+        return data
+
+
+async def from_cluster(
+    key: Key, replicator: Callable[[], BlobReplicator], channels: Channels
+) -> AsyncGenerator[bytes, None]:
+    """Yield the parts of a blob. Raises NotFound if no holder has it, and NotLeader, which `replicator` raises."""
+    download, failed = _Download(key, channels), set[str]()
+    while not download.is_complete:
+        blobs = replicator()
+        holders = set(blobs.catalog.holders(*key)).intersection(blobs.places().live) - failed
+        if not holders and blobs.knows_holders:
+            raise NotFound(f"no running executor or master has the blob {key.blob.sha256} of project {key.project}")
+        if not holders:
+            await asyncio.sleep(HOLDERS_WAIT_S)
+            continue
+        route = blobs.route(min(holders))
+        try:
+            while not download.is_complete:
+                yield await download.next_part(route)
+        except TiflowError:
+            failed.add(route.holder)
+
+
+def from_stopped_master(
+    data_dir: Path, state: State, credentials: Credentials, warn: Callable[[str], None]
+) -> Iterator[tuple[Key, bytes]]:
+    """Yield the parts of the intact blobs of a master, and of the needed blobs that only executors have. `warn` is
+    told of each executor that cannot be read. Raises OSError."""
+    files, found = BlobFiles(str(data_dir / "blobs"), 0), set[Key]()
+    for key, path in files.intact_files():
+        if key not in found:
+            found.add(key)
+            with open(path, "rb") as file:
+                for _ in range(0, max(1, key.blob.size_bytes), PART_BYTES):
+                    yield key, file.read(PART_BYTES)
+    needed = {key for _, uses in needed_blobs(state) for key, use in uses.items() if use == Use.ACTIVE}
+    if needed <= found:
+        return
+    executors = sorted(state.executors.values(), key=lambda one: not one.alive)
+    routes = {Route(one.uid, one.address): one for one in executors}
+    channels = Channels(credentials)
+    with asyncio.Runner() as runner:
+        try:
+            for key in sorted(needed - found):
+                download = _Download(key, channels)
+                for route in list(routes):
+                    try:
+                        while not download.is_complete:
+                            yield key, runner.run(download.next_part(route))
+                        break
+                    except NotFound:
+                        continue
+                    except TiflowError as error:  # it would delay every further blob
+                        executor = routes.pop(route)
+                        if executor.alive:
+                            warn(f"the data on executor {executor.name} cannot be read: {error}")
+        finally:
+            runner.run(channels.close())

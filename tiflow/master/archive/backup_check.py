@@ -1,0 +1,136 @@
+"""Finds the jobs and schedules of a backup that could not continue after a restore. No I/O."""
+
+from collections.abc import Collection, Container, Iterator
+
+from msgspec import Struct
+
+from tiflow.base import terminal
+from tiflow.sched.query.blobs import Use, needed_blobs
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job, Schedule, group_spec
+from tiflow.spec.blobs import Key
+from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.model import KeptResult, decode_results
+
+_KEYS_REMEDY = "use --keys DIR, where DIR has secret-keys/ and tls/ of an old master"
+
+
+class Problem(Struct, frozen=True):
+    """Something that a restored cluster would lack."""
+
+    kind: str  #: job, schedule, secret or cluster
+    project: str
+    name: str
+    reason: str
+    remedy: str
+    #: whether a restore loses it, and so needs --allow-loss. Otherwise that depends on something outside the backup
+    is_loss: bool = True
+
+    def __str__(self) -> str:
+        subject = f"{self.kind} {self.name}"
+        if self.project:
+            subject += f" of project {self.project}"
+        return f"{subject}: {self.reason}; {self.remedy}"
+
+
+class Available(Struct, frozen=True):
+    """What a restore has, apart from the state."""
+
+    blobs: Container[Key]
+    checkpoints: Container[str]  #: names of files
+    key_ids: Container[str] | None  #: of the keys of secrets; None: nobody has said where the keys are
+    keeps_executors: bool  #: whether the restored cluster keeps its id, and so its executors
+
+
+def problems(state: State, available: Available) -> Iterator[Problem]:
+    """Yield the problems of the unfinished jobs, the schedules and the secrets."""
+    key_ids = available.key_ids
+    locked = {name: one.key_id for name, one in state.access.secrets.items() if one.key_id not in (key_ids or ())}
+    for owner, uses in needed_blobs(state):
+        if isinstance(owner, Job) and owner.ended_at_ms:
+            continue
+        missing = [key for key, use in uses.items() if use == Use.ACTIVE and key not in available.blobs]
+        if missing:
+            yield _without_blobs(owner, missing)
+        if names := sorted(locked.keys() & _secrets(state, owner)):
+            reason = f"needs the secret {', '.join(names)}, whose key is in no backup"
+            yield _about(owner, reason, f"{_KEYS_REMEDY}, or store the secret again", is_loss=key_ids is not None)
+        if isinstance(owner, Job):
+            yield from _of_job(state, owner, available)
+    for name, key_id in sorted(locked.items()):
+        reason = f"is encrypted with the key {key_id}, which is in no backup"
+        remedy = f"{_KEYS_REMEDY}, or run `tiflow secret put {name}` after the restore"
+        yield Problem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
+
+
+def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[Problem]:
+    """Compare the certificate of the CA that the masters had created with the one at hand. Empty means that there is
+    none; None means that nobody has said where the keys are."""
+    if not expected or found == expected:
+        return
+    if found:
+        reason = "tls/ca.pem differs from the file that the masters had at the time of the backup"
+        yield Problem("cluster", "", cluster_id, reason, "make sure that it is the newest copy", is_loss=False)
+        return
+    reason = (
+        "its masters have their own CA, which is in no backup, and without which no executor or token is accepted"
+    )
+    remedy = f"{_KEYS_REMEDY}, or let executors join again and create new tokens"
+    yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
+
+
+def _about(owner: Job | Schedule, reason: str, remedy: str, *, is_loss: bool = True) -> Problem:
+    if isinstance(owner, Job):
+        return Problem("job", owner.spec.project, owner.id, reason, remedy, is_loss)
+    return Problem("schedule", owner.spec.project, owner.name, reason, remedy, is_loss)
+
+
+def _without_blobs(owner: Job | Schedule, missing: Collection[Key]) -> Problem:
+    size = terminal.size(sum(key.blob.size_bytes for key in missing))
+    again = "submit the job again" if isinstance(owner, Job) else "deploy or update the schedule again"
+    remedy = (
+        "back up again while the executors are running, or add the backups of other masters; after a restore "
+        f"without the data, start an executor that has it, or {again}"
+    )
+    return _about(owner, f"{size} of its code and data are not in the backup", remedy)
+
+
+def _secrets(state: State, owner: Job | Schedule) -> set[str]:
+    groups = list(all_groups(owner.spec))
+    if isinstance(owner, Job):
+        groups += [group.spec for group in state.groups_of(owner) if group.spec is not None]
+    return {name for group in groups for name in group.secrets.values()}
+
+
+def _of_job(state: State, job: Job, available: Available) -> Iterator[Problem]:
+    saved = state.checkpoints.of(job.uid).values
+    if keys := [key for key, one in saved.items() if one.file and one.file not in available.checkpoints]:
+        reason = f"{len(keys)} of its checkpoints are not in the backup, for example {keys[0]}"
+        yield _about(job, reason, "add the backups of other masters, or write or delete these keys after the restore")
+    if job.spec.is_pool:
+        reason = "is a pool, which continues only if its program still runs and reaches the restored masters"
+        yield _about(job, reason, "otherwise cancel the job, and run the program again", is_loss=False)
+    elif not job.spec.durable and (count := _tasks_with_data_on_executors(state, job)):  # steps are in the state
+        reason = f"the large results or output files of {count} finished tasks are only on their executors"
+        if job.spec.on_lost_result == "rerun":
+            remedy = "keep these executors, or the tasks must run again when their results are needed"
+            yield _about(job, reason, remedy, is_loss=False)
+        else:
+            remedy = (
+                "on-lost-result = fail forbids running them again, so keep these executors or submit the job again"
+            )
+            yield _about(job, reason, remedy, is_loss=not available.keeps_executors)
+
+
+def _tasks_with_data_on_executors(state: State, job: Job) -> int:
+    count = 0
+    for group in state.groups_of(job):
+        if group_spec(job, group).outputs:
+            count += group.succeeded
+            continue
+        for _, row in state.results.of_group(job.uid, group.name):
+            if row.outcome == "succeeded" and row.results:
+                results = decode_results(row.results)
+                kept = sum(1 << at for at, one in enumerate(results) if isinstance(one, KeptResult) and not one.url)
+                count += (kept & ~row.rerun_bits).bit_count()
+    return count

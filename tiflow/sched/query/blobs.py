@@ -1,0 +1,63 @@
+"""Which blobs the jobs and schedules of a state refer to, and why. Every reference to a blob is listed here."""
+
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+
+from tiflow.sched.state.model import Job, JobState, Schedule, job_state
+from tiflow.sched.state.tables import Tables
+from tiflow.spec.blobs import Key
+from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.model import Blob, GroupSpec
+from tiflow.spec.steps import END
+
+
+class Use(IntEnum):
+    """Why a blob is kept. If a blob has several uses, the highest counts. The numbers are stored in the archive."""
+
+    NONE = 0
+    SPARE = 1  #: work that has succeeded had the blob, and might be cloned or computed again
+    RETRY = 2  #: a job that has failed or was canceled needs the blob if it is retried
+    RESULT = 3  #: the blob is the result of a durable job that has ended
+    ACTIVE = 4  #: an unfinished job or a schedule needs the blob
+
+
+def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule, dict[Key, Use]]]:
+    """Yield each schedule and each job with its blobs, which may be none. The state may change between two items;
+    jobs that have left it by then are skipped."""
+    jobs = list(state.jobs.values())
+    for schedule in list(state.schedules.values()):
+        keys = (Key(schedule.spec.project, blob) for blob in _attached(all_groups(schedule.spec)))
+        yield schedule, dict.fromkeys(keys, Use.ACTIVE)
+    for listed in jobs:
+        job = state.job_of(listed.uid)
+        if job is not None:
+            yield job, job_blobs(state, job)
+
+
+def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:
+    """Return the blobs of a job of this state."""
+    steps = state.steps.of(job.uid)
+    current = [*_attached(all_groups(job.spec)), *steps.blobs.values()]
+    uses: dict[Blob, Use] = {}
+    if job.spec.open:
+        added = [(group.spec, group.ended) for group in state.groups_of(job) if group.spec is not None]
+        uses = dict.fromkeys(_attached(spec for spec, has_ended in added if has_ended), Use.SPARE)
+        current += _attached(spec for spec, has_ended in added if not has_ended)
+    if current:
+        uses |= dict.fromkeys(current, _use(state, job))
+    if job.ended_at_ms and job.parent is None:  # the result of a child is a step of its parent
+        results = (blob for number, blob in steps.blobs.items() if steps.steps[number].spec.kind == END)
+        uses |= dict.fromkeys(results, Use.RESULT)
+    return {Key(job.spec.project, blob): use for blob, use in uses.items()}
+
+
+def _use(state: Tables, job: Job) -> Use:
+    if not job.ended_at_ms:
+        return Use.ACTIVE
+    if job.spec.is_pool or job_state(job, state.groups_of(job)) == JobState.FINISHED:
+        return Use.SPARE
+    return Use.RETRY
+
+
+def _attached(groups: Iterable[GroupSpec]) -> Iterator[Blob]:
+    return (attachment.blob for group in groups for attachment in group.attachments)
