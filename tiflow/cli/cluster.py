@@ -82,10 +82,9 @@ class _BackupCommand(Command):
 def backup(file: Path) -> None:
     """Back up the running cluster to FILE.
 
-    The backup contains jobs, schedules, projects and executors, archived jobs and checkpoints, and the code and data of
-    unfinished jobs and schedules. It contains no keys.
-
-    `tiflow cluster backup verify FILE` checks it. For scheduled backups, see [backup] in the settings of the masters.
+    The backup contains jobs, schedules, projects, executors, archived jobs and checkpoints, and the code and data of
+    unfinished jobs and schedules. It contains no keys. `tiflow cluster backup verify FILE` checks it. For scheduled
+    backups, see [backup] in the settings of the masters.
 
     `tiflow cluster restore` creates a new cluster from FILE. To move a cluster, stop its masters and use `tiflow raft
     backup`.

@@ -38,7 +38,7 @@ def payment(name, data):
 def shipment(name):
     charge(name, b"")
 
-@tiflow.job(secrets={{"CARD": "card"}})
+@tiflow.job(secrets={{"CARD": "default/card"}})
 def order(name, argument):
     value = large()
     payment.options(id=f"payment-{{name}}").submit(f"{{name}}/payment", value + argument).result()
@@ -142,7 +142,8 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     assert restore(new, "m1", partial, "--data-from", whole)[1]["result"] == "ok"
     client = new_cluster(new).client()
     new.add_executor("e9", labels={"new": "yes"})
-    assert (client.result("on-master"), client.result("on-executor")) == (700_000, 1_300_000)
+    for job, size in (("on-master", 700_000), ("on-executor", 1_300_000)):
+        assert [result.value for result in client.results(job)] == [size]
 
 
 def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_one(
@@ -156,7 +157,7 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
     for policy in ("rerun", "fail"):
         client.submit(JobSpec(policy, (first, second), on_lost_result=policy))
-    eventually(lambda: client.get("rerun").progress.succeeded and client.get("fail").progress.succeeded)
+    eventually(lambda: client.get("rerun").groups[0].succeeded and client.get("fail").groups[0].succeeded)
     client.run_python("builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
         path.unlink()
@@ -167,4 +168,5 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     cluster.kill("m1")
     assert len([path for path in directory.glob("*.backup") if "incomplete" not in path.name]) == 1
     code, report = run(cluster, "cluster", "backup", "verify", directory)
-    assert (code, named(report), named(report, "at_risk")) == (1, {"job lost", "job fail"}, {"job rerun"})
+    assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun", "job fail"})
+    assert named(restore(cluster, "m1", directory)[1]) == {"job lost", "job fail"}

@@ -248,9 +248,12 @@ class WouldLose(FailedPrecondition):
     findings: Findings
 
 
-def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> Findings:
+def inspect(
+    newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = (), *, has_executors: bool = True
+) -> Findings:
     """Check the state of `newest`, with the data of `others` too. `keys` are directories like the data directory of a
-    master, in which the keys are; without any, what needs a key is named, but does not count as lost."""
+    master, in which the keys are; without any, what needs a key is named, but does not count as lost. For
+    `has_executors`, see `Available`."""
     state, readers = newest.machine.state, (newest, *others)
     checkpoints = {name for reader in readers for name in reader.checkpoints}
     lacks = []
@@ -263,7 +266,7 @@ def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] 
         key_ids = {id for one in keys for id in SecretKeys(one / SECRET_KEYS, (), Channels(None)).known}
         authority = next(filter(None, map(_authority_in, keys)), b"")
     blobs = {key for reader in readers for key in reader.blobs}
-    available = Available(blobs, checkpoints, key_ids, keeps_executors=not newest.backup.online)
+    available = Available(blobs, checkpoints, key_ids, has_executors)
     problems = [
         *backup_check.problems(state, available),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
@@ -288,7 +291,7 @@ def restore(
     keys: Path | None = None,
     data_from: Sequence[Path] = (),
 ) -> Restored:
-    """Create the Raft directory of a master from backups, and its blobs and keys beside it; see `raft.backup.restore`.
+    """Create the Raft directory of a master from backups, with blobs and keys beside it; see `raft.backup.restore`.
 
     `keys` is a directory from which secret-keys/ and tls/ are copied. The backups in `data_from` only supply blobs
     and checkpoints. Raises WouldLose unless `allow_loss` is set, other TiflowErrors, and OSError.
@@ -300,7 +303,7 @@ def restore(
         chosen = backup.newest(backups, allow_loss=True)
         same = (one for one in readers[: len(paths)] if one.backup.state == chosen.state)
         newest = max(same, key=lambda one: one.position)
-        findings = inspect(newest, readers, [keys or data_dir, data_dir])
+        findings = inspect(newest, readers, [keys or data_dir, data_dir], has_executors=not chosen.online)
         if not allow_loss:
             _check_no_loss(newest.path, backups, findings)
         key_files = _key_files(keys, data_dir) if keys else {}
@@ -309,7 +312,7 @@ def restore(
         chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
-            _write_blobs(readers, data_dir)  # first: after a failure, `directory` is still empty for the next try
+            _write_blobs(readers, data_dir)  # first, so that a failure leaves `directory` empty
             for path, content in key_files.items():
                 write_file(path, content)
             _write_checkpoints_and_archive(newest, readers, directory)

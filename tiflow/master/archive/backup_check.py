@@ -39,7 +39,7 @@ class Available(Struct, frozen=True):
     blobs: Container[Key]
     checkpoints: Container[str]  #: names of files
     key_ids: Container[str] | None  #: of the keys of secrets; None: nobody has said where the keys are
-    keeps_executors: bool  #: whether the restored cluster keeps its id, and so its executors
+    has_executors: bool  #: whether the old executors are assumed to remain, as in a move of the masters
 
 
 def problems(state: State, available: Available) -> Iterator[Problem]:
@@ -119,7 +119,7 @@ def _of_job(state: State, job: Job, available: Available) -> Iterator[Problem]:
             remedy = (
                 "on-lost-result = fail forbids running them again, so keep these executors or submit the job again"
             )
-            yield _about(job, reason, remedy, is_loss=not available.keeps_executors)
+            yield _about(job, reason, remedy, is_loss=not available.has_executors)
 
 
 def _tasks_with_data_on_executors(state: State, job: Job) -> int:
