@@ -32,10 +32,17 @@ _keys_option = click.option(
 @command(local=True)
 @click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
 @click.argument("file", type=OutputPath(path_type=Path))
+@click.option(
+    "--executor-dir",
+    metavar="DIR",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Data directory of a stopped executor, from which needed data is read. Can be repeated.",
+)
 @click.option("--ca-path", default="", metavar="FILE", help="The master's setting of this name, if it has one.")
 @click.option("--cert-path", default="", metavar="FILE", help="The master's certificate, if its settings name one.")
 @click.option("--key-path", default="", metavar="FILE", help="The private key of that certificate.")
-def backup(data_dir: Path, file: Path, ca_path: str, cert_path: str, key_path: str) -> None:
+def backup(data_dir: Path, file: Path, executor_dir: tuple[Path, ...], ca_path: str, cert_path: str, key_path: str) -> None:
     """Back up the stopped master of DATA-DIR to FILE.
 
     To keep every acknowledged change, stop all masters and back up a majority of them. Leave the executors running:
@@ -45,10 +52,16 @@ def backup(data_dir: Path, file: Path, ca_path: str, cert_path: str, key_path: s
     Example: tiflow raft backup data/master m0.backup
     """
     only_on_linux()
+    from tiflow.exec.data.layout import public_dir
     from tiflow.master.archive import backup as backup_file
+    from tiflow.master.archive.backup_blobs import Executors
 
-    credentials = _credentials(data_dir, ca_path, cert_path, key_path)
-    save(backup_file.parts_of_member(data_dir, credentials, lambda text: echo(f"warning: {text}", err=True)), file)
+    executors = Executors(
+        _credentials(data_dir, ca_path, cert_path, key_path),
+        [Path(public_dir(str(directory)), "blobs") for directory in executor_dir],
+        warn=lambda text: echo(f"warning: {text}", err=True),
+    )
+    save(backup_file.parts_of_member(data_dir, executors), file)
 
 
 def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) -> "Credentials":

@@ -47,7 +47,6 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import History
 from tiflow.security.files import write_file
-from tiflow.security.tls import Credentials
 from tiflow.spec.blobs import Key
 from tiflow.store.files import BlobFiles, Incoming
 
@@ -115,9 +114,8 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
     return made
 
 
-def parts_of_member(data_dir: Path, credentials: Credentials, warn: Callable[[str], None]) -> Iterator[bytes]:
-    """Yield the backup of a stopped master, without damaged data; see `inspect`. For the other arguments, see
-    `backup_blobs.from_stopped_master`. Raises FailedPrecondition."""
+def parts_of_member(data_dir: Path, executors: backup_blobs.Executors) -> Iterator[bytes]:
+    """Yield the backup of a stopped master, without damaged data; see `inspect`. Raises FailedPrecondition."""
     directory = data_dir / "raft"
     machine, changes = Machine(), dict[int, ArchiveChange]()
     machine.on_archived = changes.__setitem__  # not to its file: the last entries may never be committed
@@ -128,7 +126,7 @@ def parts_of_member(data_dir: Path, credentials: Credentials, warn: Callable[[st
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
         for name in machine.state.checkpoints.files:  # another master of the majority has those that are missing
             yield from value_parts(name, ValueFiles(directory).read(name) or b"")
-        for key, data in backup_blobs.from_stopped_master(data_dir, machine.state, credentials, warn):
+        for key, data in backup_blobs.from_stopped_master(data_dir, machine.state, made.cluster_id, executors):
             yield blob_part(key, data)
         page = Page(0, 0)
         with suppress(SQLAlchemyError):

@@ -8,10 +8,12 @@ import asyncio
 import hashlib
 import math
 import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from time import monotonic
+
+from msgspec import Struct
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound, ResourceExhausted, TiflowError
@@ -112,27 +114,40 @@ async def from_cluster(
             failed.add(route.holder)
 
 
+class Executors(Struct, frozen=True):
+    """How the backup of a stopped master reaches the blobs of executors."""
+
+    credentials: Credentials  #: of the master, for the executors that are running
+    stores: Sequence[Path]  #: the directories of blobs of executors that are stopped
+    warn: Callable[[str], None]  #: is told of each executor that cannot be read
+
+
 def from_stopped_master(
-    data_dir: Path, state: State, credentials: Credentials, warn: Callable[[str], None]
+    data_dir: Path, state: State, cluster_id: str, executors: Executors
 ) -> Iterator[tuple[Key, bytes]]:
-    """Yield the parts of the intact blobs of a master, and of the needed blobs that only executors have. `warn` is
-    told of each executor that cannot be read. Raises OSError."""
-    files, found = BlobFiles(str(data_dir / "blobs"), 0), set[Key]()
-    for key, path in files.intact_files():
-        if key not in found:
+    """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. Raises
+    OSError."""
+    needed = {key for _, uses in needed_blobs(state) for key, use in uses.items() if use == Use.ACTIVE}
+    lineage, own, found = [history.id for history in state.lineage(cluster_id)], data_dir / "blobs", set[Key]()
+    for store in (own, *executors.stores):
+        for key, path in BlobFiles(str(store), 0).intact_files(lineage):
+            if key in found or (store != own and key not in needed):
+                continue
             found.add(key)
             with open(path, "rb") as file:
                 for _ in range(0, max(1, key.blob.size_bytes), PART_BYTES):
                     yield key, file.read(PART_BYTES)
-    needed = {key for _, uses in needed_blobs(state) for key, use in uses.items() if use == Use.ACTIVE}
-    if needed <= found:
-        return
-    executors = sorted(state.executors.values(), key=lambda one: not one.alive)
-    routes = {Route(one.uid, one.address): one for one in executors}
-    channels = Channels(credentials)
+    if missing := needed - found:
+        yield from _from_running_executors(sorted(missing), state, executors)
+
+
+def _from_running_executors(keys: Iterable[Key], state: State, executors: Executors) -> Iterator[tuple[Key, bytes]]:
+    known = sorted(state.executors.values(), key=lambda one: not one.alive)
+    routes = {Route(one.uid, one.address): one for one in known}
+    channels = Channels(executors.credentials)
     with asyncio.Runner() as runner:
         try:
-            for key in sorted(needed - found):
+            for key in keys:
                 download = _Download(key, channels)
                 for route in list(routes):
                     try:
@@ -141,9 +156,9 @@ def from_stopped_master(
                         break
                     except NotFound:
                         continue
-                    except TiflowError as error:  # it would delay every further blob
-                        executor = routes.pop(route)
+                    except TiflowError as error:
+                        executor = routes.pop(route)  # it would delay every further blob
                         if executor.alive:
-                            warn(f"the data on executor {executor.name} cannot be read: {error}")
+                            executors.warn(f"the data on executor {executor.name} cannot be read: {error}")
         finally:
             runner.run(channels.close())
