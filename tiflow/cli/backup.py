@@ -42,7 +42,9 @@ _keys_option = click.option(
 @click.option("--ca-path", default="", metavar="FILE", help="The master's setting of this name, if it has one.")
 @click.option("--cert-path", default="", metavar="FILE", help="The master's certificate, if its settings name one.")
 @click.option("--key-path", default="", metavar="FILE", help="The private key of that certificate.")
-def backup(data_dir: Path, file: Path, executor_dir: tuple[Path, ...], ca_path: str, cert_path: str, key_path: str) -> None:
+def backup(
+    data_dir: Path, file: Path, executor_dir: tuple[Path, ...], ca_path: str, cert_path: str, key_path: str
+) -> None:
     """Back up the stopped master of DATA-DIR to FILE.
 
     To keep every acknowledged change, stop all masters and back up a majority of them. Leave the executors running:

@@ -135,7 +135,9 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     assert run(old, "raft", "backup", old.data_dir("m1"), whole, *certificate)[1]["result"] == "ok"
     old.kill_host("e1")
     assert named(run(old, "raft", "backup", old.data_dir("m1"), partial, *certificate)[1]) == {"job on-executor"}
-    from_disk = run(old, "raft", "backup", old.data_dir("m1"), tmp_path / "disk", "--executor-dir", old.data_dir("e1"))
+    from_disk = run(
+        old, "raft", "backup", old.data_dir("m1"), tmp_path / "disk", "--executor-dir", old.data_dir("e1")
+    )
     assert from_disk[1]["result"] == "ok"
 
     new = Cluster(masters=1, executors=0)

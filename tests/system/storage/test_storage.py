@@ -13,6 +13,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tiflow.master.archive import backup as backup_file
 from tiflow.rpc import api
 
 ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
@@ -149,9 +150,12 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
         cluster.kill("m1")
 
     for number, damaged in enumerate(damaged_copies(tmp_path / "online")):
-        done = cluster.cli("cluster", "backup", "verify", str(damaged))
-        assert done.returncode, number
-        assert damaged.name in done.stderr or "result: incomplete" in " ".join(done.stdout.split())
+        try:
+            restored, _ = backup_file.verify(damaged, tmp_path / f"scratch-{number}")
+        except tiflow.TiflowError as error:
+            assert damaged.name in str(error)  # noqa: PT017  a missing member is reported without an error
+        else:
+            assert not restored.findings.is_complete
 
 
 def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path):

@@ -13,7 +13,7 @@ from msgspec import msgpack
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied, TiflowError
 from tiflow.master.archive import backup as backup_file
-from tiflow.master.archive import backup_blobs
+from tiflow.master.blobs import for_backup
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
@@ -185,8 +185,8 @@ class StorageService:
             jobs = [job for job in state.jobs.values() if not job.ended_at_ms]
             schedules = [schedule.spec for schedule in state.schedules.values()]
             with self._values.kept(names):
-                wanted = await backup_blobs.wanted_blobs(state, jobs, schedules)
-                with backup_blobs.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
+                wanted = await for_backup.wanted_blobs(state, jobs, schedules)
+                with for_backup.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
                     async for part in _state_parts(head, slices):
                         yield part
                     for part in backup_file.authority_parts(Path(self._config.data_dir)):
@@ -210,7 +210,7 @@ class StorageService:
         context = self._context
         for key, is_needed in wanted.items():
             try:
-                async for data in backup_blobs.from_cluster(key, lambda: context.leader.blobs, context.channels):
+                async for data in for_backup.from_cluster(key, lambda: context.leader.blobs, context.channels):
                     yield backup_file.blob_part(key, data)
             except NotFound as error:
                 if is_needed:

@@ -1,7 +1,7 @@
-"""Reads the blobs that a backup needs from their holders, one part at a time.
+"""Reads blobs for a backup from their holders, one part at a time.
 
-The leader knows the holders of each blob. The backup of a stopped master has no leader to ask, so it takes all blobs
-in that master's store, and asks the executors for the other needed blobs.
+The leader knows the holders of each blob (`tiflow.master.blobs.for_backup`). The backup of a stopped master has no
+leader to ask, so it takes all blobs in that master's store, and asks the executors for the other needed blobs.
 """
 
 import asyncio
@@ -31,42 +31,9 @@ from tiflow.spec.model import JobSpec
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import READ_S_MAX
 
-HOLDERS_WAIT_S = 0.1
 
 
-async def wanted_blobs(state: State, jobs: Iterable[Job], schedules: Iterable[JobSpec]) -> dict[Key, bool]:
-    """Return the blobs of these unfinished jobs and schedules, and whether they cannot continue without each blob.
-
-    The state changes while it is read, so the blobs of calls that have ended are included: such a call may still be
-    running in the backup, or may have to run again because its result is lost.
-    """
-    wanted: dict[Key, bool] = {}
-    async for spec in in_slices(schedules):
-        wanted |= {Key(spec.project, one.blob): True for group in all_groups(spec) for one in group.attachments}
-    async for job in in_slices(jobs):
-        for key, use in job_blobs(state, job).items():
-            wanted[key] = wanted.get(key, False) or use == Use.ACTIVE
-    return wanted
-
-
-@contextmanager
-def leased(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
-    """Keep blobs during the block, even if their jobs are deleted meanwhile."""
-    by_project: dict[str, list[Key]] = {}
-    for key in keys:
-        by_project.setdefault(key.project, []).append(key)
-    prefix = f"backup-{os.urandom(16).hex()}"
-    for project, own in by_project.items():
-        with suppress(ResourceExhausted):  # a blob that disappears is then reported as missing
-            catalog.lease(f"{prefix}-{project}", project, own, math.inf, monotonic())
-    try:
-        yield
-    finally:
-        for project in by_project:
-            catalog.end_lease(f"{prefix}-{project}", monotonic())
-
-
-class _Download:
+class Download:
     """A blob that is being read. If a holder fails, another holder continues at the same offset."""
 
     def __init__(self, key: Key, channels: Channels) -> None:
@@ -91,27 +58,6 @@ class _Download:
         self._offset, self._hash = offset, digest
         self.is_complete = offset == blob.size_bytes
         return data
-
-
-async def from_cluster(
-    key: Key, replicator: Callable[[], BlobReplicator], channels: Channels
-) -> AsyncGenerator[bytes, None]:
-    """Yield the parts of a blob. Raises NotFound if no holder has it, and NotLeader, which `replicator` raises."""
-    download, failed = _Download(key, channels), set[str]()
-    while not download.is_complete:
-        blobs = replicator()
-        holders = set(blobs.catalog.holders(*key)).intersection(blobs.places().live) - failed
-        if not holders and blobs.knows_holders:
-            raise NotFound(f"no running executor or master has the blob {key.blob.sha256} of project {key.project}")
-        if not holders:
-            await asyncio.sleep(HOLDERS_WAIT_S)
-            continue
-        route = blobs.route(min(holders))
-        try:
-            while not download.is_complete:
-                yield await download.next_part(route)
-        except TiflowError:
-            failed.add(route.holder)
 
 
 class Executors(Struct, frozen=True):
@@ -148,7 +94,7 @@ def _from_running_executors(keys: Iterable[Key], state: State, executors: Execut
     with asyncio.Runner() as runner:
         try:
             for key in keys:
-                download = _Download(key, channels)
+                download = Download(key, channels)
                 for route in list(routes):
                     try:
                         while not download.is_complete:

@@ -8,6 +8,7 @@ Where the copies are is not replicated: each holder reports its blobs to every n
     references.py   collects the blobs of the schedules and of all jobs, including archived jobs
     copies.py       chooses the holders for new copies, so that they are on different machines
     census.py       counts the blobs that are lost or have too few copies, for the status and the metrics
+    for_backup.py   reads the blobs that a backup needs
     replicator.py   the leader's loop: orders copies, and lets holders remove the blobs that nobody needs
 
 The requests of clients and holders are handled in `tiflow.master.api.blobs`.

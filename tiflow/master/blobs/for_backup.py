@@ -1,0 +1,86 @@
+"""Chooses the blobs for the backup of a running cluster, keeps them meanwhile, and reads them from their holders."""
+
+import asyncio
+import hashlib
+import math
+import os
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from time import monotonic
+
+from msgspec import Struct
+
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import NotFound, ResourceExhausted, TiflowError
+from tiflow.master.archive.backup_blobs import Download
+from tiflow.master.blobs.catalog import Catalog
+from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.query.blobs import Use, job_blobs, needed_blobs
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
+from tiflow.security.tls import Credentials
+from tiflow.spec.blobs import PART_BYTES, Key, Route
+from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.model import JobSpec
+from tiflow.store.files import BlobFiles
+from tiflow.store.holder import READ_S_MAX
+
+HOLDERS_WAIT_S = 0.1
+
+
+async def wanted_blobs(state: State, jobs: Iterable[Job], schedules: Iterable[JobSpec]) -> dict[Key, bool]:
+    """Return the blobs of these unfinished jobs and schedules, and whether they cannot continue without each blob.
+
+    The state changes while it is read, so the blobs of calls that have ended are included: such a call may still be
+    running in the backup, or may have to run again because its result is lost.
+    """
+    wanted: dict[Key, bool] = {}
+    async for spec in in_slices(schedules):
+        wanted |= {Key(spec.project, one.blob): True for group in all_groups(spec) for one in group.attachments}
+    async for job in in_slices(jobs):
+        for key, use in job_blobs(state, job).items():
+            wanted[key] = wanted.get(key, False) or use == Use.ACTIVE
+    return wanted
+
+
+@contextmanager
+def leased(catalog: Catalog, keys: Iterable[Key]) -> Iterator[None]:
+    """Keep blobs during the block, even if their jobs are deleted meanwhile."""
+    by_project: dict[str, list[Key]] = {}
+    for key in keys:
+        by_project.setdefault(key.project, []).append(key)
+    prefix = f"backup-{os.urandom(16).hex()}"
+    for project, own in by_project.items():
+        with suppress(ResourceExhausted):  # a blob that disappears is then reported as missing
+            catalog.lease(f"{prefix}-{project}", project, own, math.inf, monotonic())
+    try:
+        yield
+    finally:
+        for project in by_project:
+            catalog.end_lease(f"{prefix}-{project}", monotonic())
+
+
+async def from_cluster(
+    key: Key, replicator: Callable[[], BlobReplicator], channels: Channels
+) -> AsyncGenerator[bytes, None]:
+    """Yield the parts of a blob. Raises NotFound if no holder has it, and NotLeader, which `replicator` raises."""
+    download, failed = Download(key, channels), set[str]()
+    while not download.is_complete:
+        blobs = replicator()
+        holders = set(blobs.catalog.holders(*key)).intersection(blobs.places().live) - failed
+        if not holders and blobs.knows_holders:
+            raise NotFound(f"no running executor or master has the blob {key.blob.sha256} of project {key.project}")
+        if not holders:
+            await asyncio.sleep(HOLDERS_WAIT_S)
+            continue
+        route = blobs.route(min(holders))
+        try:
+            while not download.is_complete:
+                yield await download.next_part(route)
+        except TiflowError:
+            failed.add(route.holder)
+
+
