@@ -41,8 +41,8 @@ from tiflow.spec.model import (
     Millis,
 )
 from tiflow.spec.record import Record, share_defaults
-from tiflow.spec.rules import Between, Id, Length, OneOf
-from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
+from tiflow.spec.rules import Between, Id, InProject, Length, OneOf
+from tiflow.spec.steps import NAME_CHARS_MAX, Need, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
 FORMAT: Final = 1
@@ -239,6 +239,7 @@ class SetProject(Record, frozen=True, tag=14):
     jobs_max: Quota = 0
     weight: Annotated[int, Between(1, WEIGHT_MAX)] = 1
     data_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
+    memory_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
 
 
 class DeleteProject(Record, frozen=True, tag=23):
@@ -251,7 +252,7 @@ class PutSchedule(Record, frozen=True, tag=15):
     """Create a schedule. Idempotent by `token`, which the client draws once per schedule: the same token returns the
     same schedule, and another token is rejected while the schedule exists."""
 
-    name: Annotated[Id, Length(1, SCHEDULE_NAME_CHARS_MAX)]
+    name: Annotated[str, InProject(SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
     cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a durable job: it never fires
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -502,6 +503,7 @@ class BlockTasks(Record, frozen=True, tag=31):
 
     placement: int
     tasks: tuple[int, ...]
+    stalled: bool = False  #: see `Placement`
 
 
 class AskOnce(Record, frozen=True, tag=29):
@@ -600,6 +602,13 @@ class SuspendJob(Record, frozen=True, tag=56):
     placement: int
     awaits: int
     after: int
+    need: Need | None = None
+
+
+class WakeJobs(Record, frozen=True, tag=66):
+    """Place the job masters of durable jobs again that have waited for room. Idempotent: others are ignored."""
+
+    uids: tuple[int, ...]
 
 
 class SendSignal(Record, frozen=True, tag=57):
@@ -674,6 +683,7 @@ AnyCommand: TypeAlias = (
     | SuspendJob
     | SendSignal
     | EndTimers
+    | WakeJobs
 )
 
 
