@@ -13,7 +13,6 @@ from msgspec import msgpack
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied, TiflowError
 from tiflow.master.archive import backup as backup_file
-from tiflow.master.blobs import for_backup
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.backup_download import as_file
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
@@ -23,6 +22,7 @@ from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.scheduled_backups import ScheduledBackups
 from tiflow.master.archive.takeover import Takeover
 from tiflow.master.archive.values import Values
+from tiflow.master.blobs import for_backup
 from tiflow.master.context import Context
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine

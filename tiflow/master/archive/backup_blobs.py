@@ -6,31 +6,20 @@ leader to ask, so it takes all blobs in that master's store, and asks the execut
 
 import asyncio
 import hashlib
-import math
-import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from time import monotonic
 
 from msgspec import Struct
 
-from tiflow.daemon.pacing import in_slices
-from tiflow.errors import NotFound, ResourceExhausted, TiflowError
-from tiflow.master.blobs.catalog import Catalog
-from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.errors import NotFound, TiflowError
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.query.blobs import Use, job_blobs, needed_blobs
+from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
 from tiflow.security.tls import Credentials
 from tiflow.spec.blobs import PART_BYTES, Key, Route
-from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import JobSpec
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import READ_S_MAX
-
 
 
 class Download:

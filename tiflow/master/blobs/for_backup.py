@@ -1,32 +1,24 @@
 """Chooses the blobs for the backup of a running cluster, keeps them meanwhile, and reads them from their holders."""
 
 import asyncio
-import hashlib
 import math
 import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from time import monotonic
-
-from msgspec import Struct
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound, ResourceExhausted, TiflowError
 from tiflow.master.archive.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.replicator import BlobReplicator
-from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.query.blobs import Use, job_blobs, needed_blobs
+from tiflow.sched.query.blobs import Use, job_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
-from tiflow.security.tls import Credentials
-from tiflow.spec.blobs import PART_BYTES, Key, Route
+from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import JobSpec
-from tiflow.store.files import BlobFiles
-from tiflow.store.holder import READ_S_MAX
 
 HOLDERS_WAIT_S = 0.1
 
@@ -82,5 +74,3 @@ async def from_cluster(
                 yield await download.next_part(route)
         except TiflowError:
             failed.add(route.holder)
-
-
