@@ -38,7 +38,7 @@ from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.events import EventBatch
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
@@ -136,7 +136,7 @@ class StartJob(Request[JobInfo], frozen=True):
 
 
 class SendSignal(Request[None], frozen=True):
-    right = Right(SUBMITTER, adds=True, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     name: Text
     data: bytes  #: as `calls.encode` returns it
@@ -212,7 +212,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id")
+    right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     group: Text = ""  #: only tasks of this group; "": all groups
@@ -223,7 +223,7 @@ class RetryJob(Request[JobInfo], frozen=True):
 class RestartJob(Request[JobInfo], frozen=True):
     """Start new attempts of the members of a framework job, which continue from their checkpoints."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id")
+    right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     member: Text = ""  #: `master` or the name of a worker; "": all members
@@ -251,7 +251,7 @@ class PostToMember(Request[MemberReply], frozen=True):
 class UpdateJob(Request[JobChange], frozen=True):
     """Change the description of the framework job `spec.id`."""
 
-    right = Right(SUBMITTER, adds=True, job="spec.id", spec="spec")
+    right = Right(SUBMITTER, job="spec.id", spec="spec")
     spec: JobSpec
 
 
@@ -337,7 +337,7 @@ class RerunLost(Request[bool], frozen=True):
     """Run a task again because its result is lost. Return whether a newer result row will follow. If not, the result
     can be fetched again, or the job has ended."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     uid: Count
     row: Count
@@ -380,7 +380,7 @@ class GetJobStory(Request[JobStory], frozen=True):
 
 
 class AddGroup(Request[PoolInfo], frozen=True):
-    right = Right(SUBMITTER, repeats=True, adds=True, uid="uid")
+    right = Right(SUBMITTER, repeats=True, uid="uid")
     uid: Count  #: uid of the job
     number: Count  #: consecutive number of the added group, from 1 on
     group: GroupSpec
@@ -448,9 +448,7 @@ class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 #: an executor may use checkpoints, as it may call FindMember, only for an attempt that is placed on it now
-_CHECKPOINTS = Right(
-    SUBMITTER, also=(EXECUTOR, TASK), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid"
-)
+_CHECKPOINTS = Right(SUBMITTER, also=(EXECUTOR, TASK), repeats=True, job="holder.job_id", uid="holder.uid")
 
 
 class PutCheckpoint(Request[None], frozen=True):
@@ -488,7 +486,7 @@ class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
 
 
 class CreateSchedule(Request[ScheduleInfo], frozen=True):
-    right = Right(SUBMITTER, adds=True, schedule="name", spec="spec")
+    right = Right(SUBMITTER, schedule="name", spec="spec")
     name: Text
     spec: JobSpec  #: description of the runs; its id is ignored
     cron: Text
@@ -505,7 +503,7 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
 class UpdateSchedule(Request[ScheduleInfo], frozen=True):
     """Change a schedule, which keeps its runs. Fields that are None do not change. See `CreateSchedule`."""
 
-    right = Right(SUBMITTER, adds=True, schedule="name")  # its project cannot change
+    right = Right(SUBMITTER, schedule="name")  # its project cannot change
     name: Text
     token: Text
     job: JobSpec | None = None  #: with the default project, it gets that of the schedule
@@ -568,6 +566,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
     jobs_max: Count | None = None
     weight: Count | None = None
     data_bytes_max: Count | None = None  #: quota; 0: `data.quota` of the masters
+    memory_bytes_max: Count | None = None  #: quota; 0: a share of `metadata.memory-max` of the masters
 
 
 class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):
@@ -892,6 +891,13 @@ class DeleteSecret(Request[None], frozen=True):
     name: Text
 
 
+class RotateSecretKey(Request[str], frozen=True):
+    """Encrypt all secrets with a new key, retire the other keys, and return the id of the new key. Each repetition
+    draws another key."""
+
+    right = Right(ADMIN)
+
+
 # ---- blobs; see `tiflow.store`
 
 
@@ -905,6 +911,26 @@ class KeepBlobs(Request[Kept], frozen=True):
     avoid: Annotated[tuple[Text, ...], Meta(max_length=100)] = ()  #: holders to which the client could not write
     result: ResultFile | None = None  #: has the content of the only blob
     only_lease: bool = False  #: whether the client no longer has the data
+
+
+class KeepResult(Request[Kept], frozen=True):
+    """Keep the durable result of a placed task as a blob, and bring it to two machines. Repeat it until the blob is
+    safe. Raises FailedPrecondition if the job no longer wants the result."""
+
+    right = Right(also=(EXECUTOR,), repeats=True)
+    placement: Count
+    blob: Blob
+
+
+class ReadResult(Request[bytes], frozen=True):
+    """Return the next PART_BYTES of a result that is a blob; b"" if no executor or master that runs has the blob."""
+
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count
+    row: Count
+    offset: Offset = 0
 
 
 class RenewLeases(Request[tuple[str, ...]], frozen=True):
@@ -931,6 +957,7 @@ class RefusePlacement(Request[bool], frozen=True):
     right = Right(also=(EXECUTOR,))
     reads = True
     placement: Count
+    reason: Text = ""
 
 
 class ReportBlobs(Request[Orders], frozen=True):
@@ -999,7 +1026,9 @@ class CopyBlobs(HolderRequest[None], frozen=True):
 # ---- only between masters
 
 
-class WriteSecretKey(Request[None], frozen=True):
+class WriteSecretKey(Request[tuple[str, ...]], frozen=True):
+    """Store a key of the secrets, and return the ids of all keys of this master."""
+
     right = MASTERS_ONLY
     anywhere = True
     key: Digest

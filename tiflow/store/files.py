@@ -15,7 +15,7 @@ import os
 import re
 import shutil
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -117,6 +117,7 @@ class BlobFiles:
                     found.add(Key(project, Blob(path.name, path.stat().st_size)))
                 else:
                     path.unlink()
+            sync_directory(directory)  # the last process may have died just after it had renamed a blob
         return found
 
     def _inherit(self, project: str, source: Path) -> None:
@@ -126,10 +127,16 @@ class BlobFiles:
                 os.link(source / name, f"{self._directories[project]}/{name}")
         sync_directory(self._directories[project])
 
-    def find(self, key: Key) -> str | None:
-        """Return the path of a blob in the directory of any history. The store need not be open."""
-        paths = Path(self.root).glob(f"{key.project}.{'?' * 32}.*/{key.blob.sha256}")
-        return next(map(str, paths), None)
+    def intact_files(self, lineage: Sequence[str]) -> Iterator[tuple[Key, Path]]:
+        """Yield the blobs that `open` would find, without damaged ones, and change nothing. A blob may repeat."""
+        for project, owner, directory in _directories(self.root):
+            if owner and owner not in lineage:
+                continue
+            for name in filter(_is_digest, os.listdir(directory)):
+                with open(directory / name, "rb") as file:
+                    blob = Blob(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
+                if blob.sha256 == name:
+                    yield Key(project, blob), directory / name
 
     def directory(self, project: str) -> str:
         """Return the directory of a project; "" before `make_directory`. This does not block."""

@@ -8,6 +8,8 @@ the leader can start them on other executors shortly afterwards.
        │                  └──skipped, worker died──▶ waiting again (not started)
        └──revoked──▶ canceled        └──drained──▶ released
 
+A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
+
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
 task is blocked, waiting for other jobs; each task of a placement is reported as ended once.
 
@@ -17,17 +19,29 @@ Source: Gray & Cheriton, "Leases: an efficient fault-tolerant mechanism for dist
 consistency" (1989).
 """
 
+import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Unpack
 
 from msgspec import Struct
 
-from tiflow.exec.agent.actions import Action, Assignment, EndedAttempt, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.agent.actions import (
+    Action,
+    Assignment,
+    EndedAttempt,
+    Kill,
+    KillAll,
+    Replicate,
+    Run,
+    Skip,
+    Terminate,
+    is_only_here,
+)
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.spec.failures import cut
-from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, Result
+from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, KeptResult, Result
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: A backlog should last 0.1 s. If it has more than LARGE_BACKLOG tasks per slot after STALE_S, they are released.
@@ -44,6 +58,7 @@ class _Placement(Struct):
     ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
     stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
     revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
+    unreported: tuple[int, Used] | None = None  #: run time and usage of a task whose result is being replicated
 
 
 class _Batch(Struct):
@@ -63,10 +78,15 @@ class _Batch(Struct):
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
+    resumed_at: float = 0.0  #: the end of a wait for room, which restarts the time limit; infinite until then
 
     @property
     def timeout_s(self) -> float:
         return self.placement.assignment.spec.timeout_ms / 1_000
+
+    @property
+    def timeout_at(self) -> float:
+        return max(self.since, self.resumed_at) + self.timeout_s
 
 
 class Agent:
@@ -164,11 +184,14 @@ class Agent:
                 actions += self._stop(placement, 0, now)
         return actions + self._fill(now)
 
-    def block(self, tasks: Iterable[tuple[int, int]], now: float) -> list[Action]:
+    def block(self, tasks: Iterable[tuple[int, int]], now: float, stalled: Container[int] = ()) -> list[Action]:
         """Set the blocked tasks, which wait for other jobs, as (placement, index) pairs.
 
         Each of them lets one more batch run. When a blocked task continues, no batch is stopped, and no new one
-        starts until a slot is free. The tasks after it in its batch are taken back and run in another slot."""
+        starts until a slot is free. The tasks after it in its batch are taken back and run in another slot.
+
+        In the placements `stalled`, they wait for room for their values instead. That does not count for their time
+        limits. The waiting tasks of their projects are released, because these would soon occupy all slots."""
         actions = self._check_lease(now)
         self._blocked.clear()
         for placement_id, index in tasks:
@@ -182,7 +205,16 @@ class Agent:
             ):
                 batch.truncate_at = now + TRUNCATE_AFTER_S
                 actions.append(Skip(slot, batch.number))
+        for batch in filter(None, self._batches):
+            is_stalled = batch.placement.assignment.placement in stalled and self._is_blocked(batch)
+            batch.resumed_at = math.inf if is_stalled else min(batch.resumed_at, now)
+        if projects := self._stalled_projects():
+            for placement in [one for one in self._placements.values() if one.assignment.project in projects]:
+                self._end_waiting(placement, "released")
         return actions + self._fill(now)
+
+    def _stalled_projects(self) -> set[str]:
+        return {one.placement.assignment.project for one in self._batches if one and one.resumed_at == math.inf}
 
     def acknowledge(self, seq: int) -> None:
         """Drop the reports up to batch `seq`: they are committed."""
@@ -238,8 +270,7 @@ class Agent:
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None and results:
-            if batch.placement.ending != "forgotten":
-                self.outbox.succeeded(batch.placement.assignment.placement, batch.next, results, run_us, **used)
+            actions += self._report_success(batch, results, run_us, used)
             self._record(batch, len(results), "succeeded", run_us, used)
             self._advance(batch, len(results), run_us, now)
         return actions
@@ -330,7 +361,7 @@ class Agent:
             has_code = exit_code != NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
             self._record(batch, 1, kind, run_us, used, text, exit_code if has_code else None)
             if kind == "succeeded" and result is not None:
-                self.outbox.succeeded(batch.placement.assignment.placement, batch.next, [result], run_us, **used)
+                actions += self._report_success(batch, [result], run_us, used)
             else:
                 self._report(
                     batch,
@@ -346,6 +377,20 @@ class Agent:
             batch.next += 1
             self._free_slot(slot, batch)
         return actions + self._fill(now)
+
+    def replicated(self, placement_id: int, result: KeptResult | None, error: str = "") -> None:
+        """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""
+        placement = self._placements.get(placement_id)
+        if placement is None or placement.unreported is None:
+            return
+        (run_us, used), placement.unreported = placement.unreported, None
+        index = placement.assignment.start
+        if result is not None:
+            self.outbox.succeeded(placement_id, index, [result], run_us, **used)
+        else:
+            kind = "failed" if error else "released"
+            self.outbox.ended(placement_id, index, index + 1, kind, error=error, run_us=run_us, **used)
+        self._drop_if_done(placement_id)
 
     def all_killed(self, now: float) -> list[Action]:
         """Note that a KillAll is complete."""
@@ -378,7 +423,7 @@ class Agent:
                 if batch.reported_index != batch.current and not batch.reason:
                     times.append(batch.check_at)
                 if batch.timeout_s and batch.seen and not batch.reason:
-                    times.append(batch.since + batch.timeout_s)
+                    times.append(batch.timeout_at)
                 if batch.kill_at is not None:
                     times.append(batch.kill_at)
                 if batch.truncate_at is not None and batch.current + 1 < batch.stop:
@@ -426,6 +471,11 @@ class Agent:
     @property
     def killing(self) -> bool:
         return self._killing
+
+    def goes_on(self, slot: int, number: int) -> bool:
+        """Whether a batch is still in its slot, and is not being stopped."""
+        batch = self._batch_in(slot, number)
+        return batch is not None and not batch.reason
 
     def held(self) -> list[int]:
         """Return the placements that have unfinished tasks or reports that are not committed yet."""
@@ -543,7 +593,9 @@ class Agent:
     def _put_back(self, batch: _Batch, start: int) -> None:
         """Take the tasks of a batch from `start` on back: they wait again, or are released."""
         placement = batch.placement
-        ending = placement.ending or ("released" if self.draining or self.unhealthy else "")
+        ending = placement.ending
+        if not ending and (self.draining or self.unhealthy or batch.resumed_at == math.inf):
+            ending = "released"
         if ending:
             self._report(batch, start, batch.stop, ending)
         else:
@@ -552,7 +604,7 @@ class Agent:
 
     def _drop_if_done(self, placement_id: int) -> None:
         placement = self._placements.get(placement_id)
-        if placement is None or placement.waiting:
+        if placement is None or placement.waiting or placement.unreported:
             return
         if not any(batch is not None and batch.placement is placement for batch in self._batches):
             del self._placements[placement_id]
@@ -611,7 +663,7 @@ class Agent:
             else:
                 batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
         # the time limit counts from the start of the task, not of its worker process
-        if batch.timeout_s and batch.seen and now >= batch.since + batch.timeout_s:
+        if batch.timeout_s and batch.seen and now >= batch.timeout_at:
             batch.reason = "timeout"
             grace_s = batch.placement.assignment.spec.grace_ms / 1_000
             if grace_s > 0:
@@ -626,6 +678,16 @@ class Agent:
         if (placement := batch.placement).ending != "forgotten":
             assigned = placement.assignment, placement.assigned_at
             self.ended.append(EndedAttempt(*assigned, batch.next, tasks, kind, run_us, error, code, **used))
+
+    def _report_success(self, batch: _Batch, results: Sequence[Result], run_us: int, used: Used) -> list[Action]:
+        placement = batch.placement
+        if placement.ending == "forgotten":
+            return []
+        if is_only_here(results[0]) and placement.assignment.spec.has_durable_result:
+            placement.unreported = run_us, used
+            return [Replicate(placement.assignment, results[0])]
+        self.outbox.succeeded(placement.assignment.placement, batch.next, results, run_us, **used)
+        return []
 
     def _report(
         self,

@@ -51,6 +51,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._inspect = partial(
             host_info, tls, context.data_dir, disk_reserve_bytes=reserve_bytes, cgroups=cgroup_mode
         )
+        self._boxes = context.boxes
         self._uid = context.uid
         self._config = context.config
         self._data_dir = context.data_dir
@@ -150,6 +151,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         if self._blobs.is_open:  # one command removes both kinds of data
             set_aside |= await asyncio.to_thread(histories_set_aside, self._data_dir)
         host = self._inspect(set_aside=tuple(sorted(set_aside)[:HISTORIES_MAX]))
+        if not self._boxes.has_current_ca():  # a rotation must wait for the clients in tasks
+            host = replace(host, authority="")
         if request.in_full:
             host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))
         return pb.Chunk(data=msgpack.encode(host))

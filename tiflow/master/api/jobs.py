@@ -227,7 +227,9 @@ class JobService:
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
         """See `WaitReasons.of`. A follower knows none."""
         leader = self._context.reading_leader
-        return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid)) if leader else {}
+        if leader is None:
+            return {}
+        return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid), leader.waits.stalled_jobs())
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
         _, job = await self._context.find(await self._context.read(), request.id)
@@ -357,12 +359,13 @@ class JobService:
         if may_rerun(job, command) and not runs_again(state, command):
             await self.change(command, request.id)
             state, job = await self._context.find(self._context.state, request.id, request.uid)
+        name = names.shown(job.id)
         if job.spec.open and job.closed:
-            raise FailedPrecondition(f"job {job.id} runs no more tasks; submit it again")
+            raise FailedPrecondition(f"job {name} runs no more tasks; submit it again")
         if job.closed:
             raise FailedPrecondition(
-                f"job {job.id} was stopped early ({job.failure or 'it was canceled'}); continue it with "
-                f"`tiflow job retry {job.id}` and read its results again, or submit it again"
+                f"job {name} was stopped early ({job.failure or 'it was canceled'}); continue it with "
+                f"`tiflow job retry {name}` and read its results again, or submit it again"
             )
         return runs_again(state, command)
 
@@ -410,5 +413,6 @@ class JobService:
 
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
+    yield from leader.waits.explain(leader.term.machine.state, uid)
     yield from leader.members.explain(uid)
     yield from leader.placer.explain(uid)

@@ -27,6 +27,7 @@ from tiflow.master.sessions.tickets import ticket_for
 from tiflow.rpc import api
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import Job
+from tiflow.sched.state.quota import data_quota
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Blob
@@ -74,6 +75,7 @@ class BlobReplicator:
         self._failures: dict[str, tuple[float, int, TiflowError]] = {}
         self._changed = asyncio.Event()
         self._sweeping = asyncio.Lock()
+        self._extra_sweep_s = 0.0  #: see `sweep_for_room`
 
     async def run(self) -> NoReturn:
         """Runs until it is canceled."""
@@ -289,6 +291,14 @@ class BlobReplicator:
         for id in [id for id, lease in self.catalog.leases.items() if lease.project == project]:
             self.catalog.end_lease(id, monotonic())
 
+    async def sweep_for_room(self) -> None:
+        """Sweep now, because data may have been released just before. Tasks that wait for room ask again and again,
+        so these sweeps are limited to a share of the time, with a credit of one interval."""
+        began_s = monotonic()
+        if self._extra_sweep_s < began_s + SWEEP_S:
+            await self.sweep()
+            self._extra_sweep_s = max(self._extra_sweep_s, began_s) + (monotonic() - began_s) / SWEEP_SHARE
+
     async def sweep(self) -> None:
         """Find out which blobs are needed, begin to copy those that are not safe, and discard garbage."""
         async with self._sweeping:
@@ -296,7 +306,8 @@ class BlobReplicator:
             if began_s > self._due_s + self._config.lease.seconds / 2:
                 # this process was stopped, so clients could not renew their leases
                 self._settled_s = began_s + self._config.lease.seconds
-            for id in [id for id, lease in catalog.leases.items() if lease.until_s < began_s]:
+            placements = self._replica.state.placements
+            for id in [id for id, lease in catalog.leases.items() if lease.has_ended(began_s, placements)]:
                 catalog.end_lease(id, began_s)
             for holder in [
                 id for id, inventory in catalog.inventories.items() if inventory.seen_s < began_s - FORGET_S
@@ -371,4 +382,4 @@ class BlobReplicator:
                 self.catalog.discard(key, entry)
 
     def quota_bytes(self, project: str) -> int:
-        return self._replica.state.project(project).data_bytes_max or self._config.quota.bytes
+        return data_quota(self._replica.state, project)

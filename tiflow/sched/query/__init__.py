@@ -6,7 +6,6 @@ The state stores tasks as cursors, ranges and bit sets. These modules turn that 
 - `grid` returns the states of many tasks at once, for the task grid of the dashboard.
 - `members` lists the members of a long-running job.
 - `blobs` lists the blobs that jobs and schedules need.
-- `project_share` checks how much of the masters' room for jobs, specs and schedules one project may fill.
 
 They work on the live state, and on the copy of a single job that the archive returns. `tiflow.master.views` converts
 their answers to the public types.

@@ -42,7 +42,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.rules import Between, Id, InProject, Length, OneOf
-from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
+from tiflow.spec.steps import NAME_CHARS_MAX, Need, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
 FORMAT: Final = 1
@@ -239,6 +239,7 @@ class SetProject(Record, frozen=True, tag=14):
     jobs_max: Quota = 0
     weight: Annotated[int, Between(1, WEIGHT_MAX)] = 1
     data_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
+    memory_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
 
 
 class DeleteProject(Record, frozen=True, tag=23):
@@ -505,6 +506,7 @@ class BlockTasks(Record, frozen=True, tag=31):
 
     placement: int
     tasks: tuple[int, ...]
+    stalled: bool = False  #: see `Placement`
 
 
 class AskOnce(Record, frozen=True, tag=29):
@@ -543,7 +545,7 @@ class RevokeCertificates(Record, frozen=True, tag=50):
 
 
 class PutSecret(Record, frozen=True, tag=52):
-    """Create or replace a secret. Idempotent, apart from the time of the change."""
+    """Create or replace a secret. Idempotent, apart from the time of the change. Ignored if its key is retired."""
 
     secret: Secret
 
@@ -552,6 +554,16 @@ class DeleteSecret(Record, frozen=True, tag=53):
     """Delete a secret. A repetition is rejected."""
 
     name: str
+
+
+class ResealSecrets(Record, frozen=True, tag=78):
+    """Replace all secrets by the same values under a new key, and retire the other keys. Ignored if a secret has
+    changed since the leader has read it, or if another rotation has retired the new key."""
+
+    key_id: str
+    sealed: dict[str, bytes]  #: by the name of the secret
+    replaces: bytes  #: `secrets_digest` of the secrets that the leader has read
+    retired_keys: tuple[str, ...]
 
 
 class OpenJoining(Record, frozen=True, tag=59):
@@ -603,6 +615,13 @@ class SuspendJob(Record, frozen=True, tag=56):
     placement: int
     awaits: int
     after: int
+    need: Need | None = None
+
+
+class WakeJobs(Record, frozen=True, tag=66):
+    """Place the job masters of durable jobs again that have waited for room. Idempotent: others are ignored."""
+
+    uids: tuple[int, ...]
 
 
 class SendSignal(Record, frozen=True, tag=57):
@@ -632,6 +651,7 @@ AnyCommand: TypeAlias = (
     | AdmitExecutor
     | PutSecret
     | DeleteSecret
+    | ResealSecrets
     | CancelJob
     | DeleteJob
     | RegisterExecutor
@@ -677,6 +697,7 @@ AnyCommand: TypeAlias = (
     | SuspendJob
     | SendSignal
     | EndTimers
+    | WakeJobs
 )
 
 
