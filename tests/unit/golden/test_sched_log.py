@@ -553,7 +553,10 @@ class Recorder:
 
     def use_tokens(self) -> None:
         old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key", authority="ca")
-        new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
+        new, in_file = (
+            AccessToken("new", b"2", "e7", "join"),
+            replace(old, id="file", is_in_file=True, is_deleted=True),
+        )
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
         self.propose(RevokeCertificates("e7", ("new",)))
