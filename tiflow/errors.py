@@ -25,10 +25,20 @@ Any other exception is a bug and ends the process.
 
 import re
 from typing import ClassVar
+from urllib.parse import unquote
 
 #: control characters, line separators, characters that reverse the direction of text, and surrogates
 _UNSAFE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
+
+MASK = "******"
+# Masters apply these patterns to the texts of users, so each must take linear time.
+_URL = re.compile(r"://(?!USER:PASSWORD@)((?:(?!://)\S)*+)")
+_AUTHORITY = re.compile(r"[^/?#]*")
+_HAS_PASSWORD = re.compile(r"""[^:'"\[]*:(?!PORT|\d*(?:[^\w%]|$))""")  #: a colon that is not followed by a port
+_BEFORE_HOST = re.compile(r"@(?=[\w-]+\.[\w.-]+(?::\d+)?[/?#])")
+_QUERY = r"""\?([^\s"'<>`#]+)"""
+_BARE_QUERY = re.compile(rf"(?<=[\w/])(?=\?[\w.%~-]{{1,64}}=){_QUERY}")  #: libraries also quote only the path
 
 
 def escape(text: str, keep: str = "") -> str:
@@ -44,12 +54,57 @@ def escape(text: str, keep: str = "") -> str:
     return _UNSAFE.sub(replace, text)
 
 
+def redact(text: str, url: str = "") -> str:
+    """Mask the login and the values of the query in each URL of a text. A user name can be a token, and signatures
+    have many names, so all of them are masked. Call this before a text is shortened, which could hide its URLs.
+
+    Args:
+        text: An error, a line of a log, or a URL.
+        url: The URL that the text is about. Its login is masked even where a library has quoted it out of context.
+    """
+    if "://" in text:
+        text = _URL.sub(_redact_url, text)
+    if "?" in text:
+        text = _BARE_QUERY.sub(_redact_query, text)
+    login = url.partition("://")[2].rpartition("@")[0]
+    secret = login.partition(":")[2] or login
+    if secret and redact(url) != url:
+        text = text.replace(secret, MASK).replace(unquote(secret), MASK)
+    return text
+
+
+def _redact_url(match: re.Match[str]) -> str:
+    rest = match[1]
+    authority = _AUTHORITY.findall(rest)[0]
+    # a password that is not percent-encoded may contain `/` and `@`, and so may the path of a repository
+    has_slash_in_password = "@" in rest and ":" in authority and "." not in authority
+    if "@" in authority or has_slash_in_password or _HAS_PASSWORD.match(authority):
+        before_host = _BEFORE_HOST.search(rest)
+        end = before_host.start() if before_host else rest.rfind("@")
+        if end < 0:
+            return f"://{MASK}"
+        rest = MASK + rest[end:]
+    return "://" + re.sub(_QUERY, _redact_query, rest)
+
+
+def _redact_query(match: re.Match[str]) -> str:
+    query = match[1].rstrip(".,:;)]}")
+    parameters = []
+    for parameter in query.split("&"):
+        name, _, value = parameter.partition("=")
+        parameters.append(f"{name}={MASK}" if value.strip("=") else parameter and MASK)
+    return "?" + "&".join(parameters) + match[1][len(query) :]
+
+
 class TiflowError(Exception):
-    """Base class of all errors of the cluster. Only its subclasses are raised."""
+    """Base class of all errors of the cluster. Only its subclasses are raised. Its message is redacted."""
 
     code: ClassVar[str]  #: name of the gRPC status
     http_status: ClassVar[int]  #: status code of the HTTP API
     exit_code: ClassVar[int]  #: exit code of the command line
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(redact(one) if isinstance(one, str) else one for one in args))
 
 
 class Rejected(TiflowError):

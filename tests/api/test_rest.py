@@ -128,7 +128,7 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
     job = http("GET", "jobs/engine?include_config=true")
 
     assert job.items() >= {"type": "FakeJob", "state": "Created", "error": None, "selectors": selectors}.items()
-    assert json.loads(b64decode(job["config"])) == {"source-url": "http://user:******@host/", "password": "******"}
+    assert json.loads(b64decode(job["config"])) == {"source-url": "http://******@host/", "password": "******"}
     assert http.all("jobs?type=FakeJob", "jobs", "id") == ["engine"]
     assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
     leaders = [master["address"] for master in http("GET", "masters")["masters"] if master["is_leader"]]

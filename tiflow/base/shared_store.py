@@ -2,6 +2,8 @@
 
 URLs are those of fsspec, which is imported at the first use. Its errors are raised as OSError, so that a task whose
 result cannot be stored is retried.
+
+The URL of the store may have a login. Viewers can read the URLs of results, so those are built on the redacted URL.
 """
 
 import os
@@ -10,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from tiflow.base.files import atomic_writer
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, redact
 
 _NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
 
@@ -31,7 +33,7 @@ def check_url(url: str, key: str) -> None:
     try:
         url_to_fs(url)
     except (ImportError, ValueError) as error:
-        raise InvalidArgument(f"{key} = {url!r}: {error}") from None
+        raise InvalidArgument(redact(f"{key} = {url!r}: {error}", url)) from None
 
 
 def is_directory(name: str) -> bool:
@@ -41,7 +43,7 @@ def is_directory(name: str) -> bool:
 
 def directory_of(base: str, url: str) -> str:
     """Return the directory of the store that a reported URL names; "" if it names none."""
-    name = url.removeprefix(f"{base.rstrip('/')}/").partition("/")[0]
+    name = url.removeprefix(f"{redact(base).rstrip('/')}/").partition("/")[0]
     return name if is_directory(name) else ""
 
 
@@ -65,8 +67,8 @@ def put(url: str, data: bytes) -> None:
                 file.write(data)
         else:
             files.pipe_file(path, data)  # object stores write atomically
-    except Exception as error:  # fsspec's backends raise errors of their own
-        raise OSError(f"the result ({len(data)} bytes) cannot be written to {url}: {error}") from error
+    except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
+        raise OSError(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url)) from None
 
 
 def get(url: str, size_bytes: int) -> bytes:
@@ -86,10 +88,10 @@ def get(url: str, size_bytes: int) -> bytes:
             with open(os.open(path, os.O_RDONLY | _NO_LINK_OR_WAIT), "rb") as file:
                 return file.read(size_bytes) or b""
         data: bytes = files.cat_file(path, start=0, end=size_bytes)
-    except OSError:
+    except FileNotFoundError:
         raise
-    except Exception as error:  # fsspec's backends raise errors of their own
-        raise OSError(f"{url} cannot be read: {error}") from error
+    except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
+        raise OSError(redact(f"{url} cannot be read: {error}", url)) from None
     return data
 
 
@@ -105,6 +107,6 @@ def _open(url: str) -> tuple[Any, str]:
         from fsspec.core import url_to_fs  # tiflow-client lacks it, and reads through executors
 
         files, path = url_to_fs(url)
-    except (ImportError, ValueError) as error:
-        raise OSError(f"{url}: {error}") from error
+    except Exception as error:  # noqa: BLE001  some backends connect at once, and raise errors of their own
+        raise OSError(redact(f"{url}: {error}", url)) from None
     return files, str(path)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, redact
 
 DEFAULT_ADDRESS = "127.0.0.1:10240"  #: of a master
 OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
@@ -166,7 +166,7 @@ def split_commas(value: str | Iterable[str]) -> list[str]:
 
 
 def show(value: Any) -> str:
-    """Format a value as in a settings file, cut to 80 characters."""
-    value = value[:80] if isinstance(value, str) else value  # it may have megabytes
-    text = json.dumps(value, ensure_ascii=False, default=str).encode(errors="backslashreplace").decode()
+    """Format a value as in a settings file, redacted and cut to 80 characters."""
+    value = value[:8_192] if isinstance(value, str) else value  # it may have megabytes
+    text = redact(json.dumps(value, ensure_ascii=False, default=str)).encode(errors="backslashreplace").decode()
     return text if len(text) <= 80 else f"{text[:77]}..."

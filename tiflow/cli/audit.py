@@ -9,7 +9,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, local_time, print_data, print_record, print_table, shows_data
 
 if TYPE_CHECKING:
-    from tiflow.security.audit import AuditLine
+    from tiflow.security.audit import AuditCheck, AuditLine
 
 SINCE_MS_MAX = 3_650 * 86_400_000
 
@@ -65,9 +65,16 @@ def verify() -> int:
     """
     checks = connect().audit.verify()
     if not print_data(checks):
-        rows = ((one.master, one.lines, one.head[:16] or "-", "; ".join(one.problems) or "intact") for one in checks)
+        rows = ((one.master, one.lines, one.head[:16] or "-", _state(one)) for one in checks)
         print_table(("MASTER", "LINES", "LAST HASH", "STATE"), rows)
     return int(any(one.problems for one in checks))
+
+
+def _state(check: "AuditCheck") -> str:
+    state = "; ".join(check.problems) or "intact"
+    if check.power_cuts:
+        state += f" (power cuts that may have lost lines: {check.power_cuts})"
+    return state
 
 
 def _row(line: "AuditLine") -> list[str]:

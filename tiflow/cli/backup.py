@@ -1,6 +1,5 @@
 """`tiflow raft backup` for a stopped cluster, and `restore` for its backups and those of `tiflow cluster backup`."""
 
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -13,7 +12,7 @@ from tiflow.base.terminal import size
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.cli.paths import OutputPath
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup
@@ -87,7 +86,7 @@ def _local_file(source: str) -> Iterator[Path]:
             if not place.is_local:
                 place.files.get_file(path, str(file))
         except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
-            raise InvalidArgument(re.sub(r"://\S*@", "://***@", f"{source}: cannot be read: {error}")) from None
+            raise InvalidArgument(redact(f"{source}: cannot be read: {error}", source)) from None
         yield file
 
 

@@ -85,6 +85,7 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
 
     prepare_grpc()
     with importing():
+        from tiflow.exec.boxes.confinement import hide_from_tasks
         from tiflow.master.main import run
 
-    return run(settings, restore=restore_from_metadata)
+    return run(settings, lambda paths: hide_from_tasks([*paths, config or ""]), restore=restore_from_metadata)

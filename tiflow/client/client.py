@@ -43,7 +43,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
-from tiflow.security.tokens import saved_ca_path
+from tiflow.security.tokens import find_saved_ca
 from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
@@ -132,7 +132,7 @@ class Client(JobMethods):
         if not name and _is_replaced_by_token(paths):
             paths |= {"cert_path": "", "key_path": ""}
         self._arguments = addresses, timeout_s, refused_s, paths | ({"context": name} if name else {})
-        paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
+        paths["ca_path"] = paths["ca_path"] or find_saved_ca(addresses)
         try:
             tls = Tls.given(**paths)
         except InvalidArgument as error:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from tiflow.base import shared_store
 from tiflow.base.startup import Deferred
-from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
+from tiflow.errors import MASK, FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
@@ -191,6 +191,8 @@ class Fetcher:
         return reason or self._read_store(kept)
 
     def _read_store(self, kept: Kept) -> bytes | str:
+        if MASK in kept.url:
+            return "only executors have the login of the store"
         try:
             data = shared_store.get(self._url(kept), kept.size_bytes)
         except FileNotFoundError as error:

@@ -10,6 +10,7 @@ from tiflow.base.toml import Where
 from tiflow.base.values import is_loopback, parse_address
 from tiflow.config.units import Between, Duration
 from tiflow.errors import InvalidArgument
+from tiflow.security.files import check_trusted
 from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
 from tiflow.spec.rules import check_id
 
@@ -25,6 +26,16 @@ class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     insecure: bool = False  #: whether every caller may do anything, without TLS; logged as a warning
     #: whether masters and executors join without a token in the first hour of a new cluster; for demonstrations
     open_join: bool = False
+
+    def private_files(self) -> list[tuple[str, str]]:
+        """Return the key and the path of each setting that names a file with a credential. Paths may be empty."""
+        return [("key-path", self.key_path)]
+
+    def check_owners(self) -> None:
+        """Raise FailedPrecondition if another user could have planted one of the files."""
+        for key, path in (("ca-path", self.ca_path), ("cert-path", self.cert_path), *self.private_files()):
+            if path:
+                check_trusted(path, key)
 
 
 class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -44,6 +55,10 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     #: validity of the certificates of executors that have joined with a token
     executor_cert_ttl: Annotated[Duration, Between("1s", "366d")] = Duration("24h")
 
+    def private_files(self) -> list[tuple[str, str]]:
+        tokens = [("security.tokens.file", token.file) for token in self.tokens]
+        return [*super().private_files(), ("ca-key-path", self.ca_key_path), *tokens]
+
     @property
     def opens_join(self) -> bool:
         """Whether `open_join` has an effect. It needs masters that sign certificates."""
@@ -54,6 +69,9 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
 class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
     #: file with a join token, for which the masters sign a key of this executor; "": join-token in the data directory
     token_file: str = ""
+
+    def private_files(self) -> list[tuple[str, str]]:
+        return [*super().private_files(), ("token-file", self.token_file)]
 
 
 class AuditConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

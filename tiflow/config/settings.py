@@ -23,6 +23,7 @@ from tiflow.base.values import (
 )
 from tiflow.config.units import parse_units
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.security.files import check_trusted
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
 SHARED_OVERRIDES = {
@@ -38,6 +39,9 @@ SHARED_OVERRIDES = {
     "cert_path": "security.cert-path",
     "key_path": "security.key-path",
 }
+#: in a data directory: what decides who is trusted, or which code runs
+_SENSITIVE = ("admin-token", "join-token", "*.json", "tls", "tls/*", "secret-keys", "secret-keys/*", "raft", "public")
+TEMPORARY_WARNING = "a reboot may empty /tmp; for more than a demonstration, use a directory such as /var/lib/tiflow"
 _LISTS = ("join", "raft.peers")
 
 Config = TypeVar("Config", bound=Struct)
@@ -120,9 +124,10 @@ def check_log(log: LogConfig, where: Where) -> None:
 
 
 def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) -> Path:
-    """Create the directory and check that it is writable. `private`: remove the access of other users. Raises
-    FailedPrecondition."""
+    """Create the directory and check that it is writable and that no other user has prepared it. `private`: remove
+    the access of other users. Raises FailedPrecondition."""
     directory = Path(path)
+    check_trusted(path, key)
     try:
         directory.mkdir(0o700, parents=True, exist_ok=True)
         mode = directory.stat().st_mode
@@ -135,4 +140,12 @@ def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) 
         raise FailedPrecondition(
             f"{key} = {path}: cannot be written ({error.strerror}); make it writable, or use another directory"
         ) from None
+    for pattern in _SENSITIVE:
+        for found in (directory / pattern, *directory.glob(pattern)):  # `glob` skips links that lead nowhere
+            check_trusted(found, key)
     return directory
+
+
+def is_temporary(data_dir: str) -> bool:
+    """Whether TEMPORARY_WARNING applies to a data directory."""
+    return Path(data_dir).resolve().is_relative_to("/tmp")

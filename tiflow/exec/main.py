@@ -24,7 +24,7 @@ from tiflow.base.files import atomic_writer
 from tiflow.base.ids import new_uid
 from tiflow.base.values import parse_address
 from tiflow.config.executor import ExecutorConfig, check_executor
-from tiflow.config.settings import prepare_data_dir
+from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop
 from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
@@ -68,6 +68,9 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
     restart = procs.Restart()
     user, uids = confinement.task_user_of(config)
     data_dir = prepare(config.data_dir, private=user is None)
+    config.security.check_owners()
+    if is_temporary(data_dir):
+        log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)

@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 
 from tiflow.base.clock import SystemClock
 from tiflow.config.master import MasterConfig, metadata_warning
-from tiflow.config.settings import prepare_data_dir
+from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
 from tiflow.daemon.tasks import Scope
@@ -65,9 +65,9 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-def run(config: MasterConfig, *, restore: bool = False) -> int:
+def run(config: MasterConfig, hide_from_tasks: Callable[[list[str]], object], *, restore: bool = False) -> int:
     """Run a master until SIGTERM or SIGINT, and return the exit code. With `restore` a new cluster takes over the
-    jobs in the metadata database.
+    jobs in the metadata database. `hide_from_tasks` gets the paths that no task on this machine may read.
 
     Raises:
         TiflowError: The master cannot start (for example a port is in use, or the data directory is not writable), or
@@ -75,6 +75,9 @@ def run(config: MasterConfig, *, restore: bool = False) -> int:
     """
     try:
         with logging_setup.in_background(**asdict(config.log)):
+            prepare_data_dir(config.data_dir)
+            config.security.check_owners()
+            hide_from_tasks([config.data_dir, *(path for _, path in config.security.private_files())])
             logging_setup.capture_grpc()
             interpreter.prepare()
             return eventloop.run(_serve(config, restore=restore))
@@ -104,7 +107,6 @@ class _Master:
     """The parts of a master, in the order of the layers of `tiflow.master`."""
 
     def __init__(self, config: MasterConfig, *, restore: bool) -> None:
-        prepare_data_dir(config.data_dir)
         check_same_peers(config)
         first_start = founding.prepare(config)
         identity = MasterIdentity(config)
@@ -248,6 +250,8 @@ def _check_settings(context: Context) -> None:
         log.warning("results_not_shared", reason=reason)
     if alone := alone_warning([member.address for member in context.replica.members]):
         log.warning("not_highly_available", reason=alone)
+    if is_temporary(config.data_dir):
+        log.warning("data_dir_is_temporary", data_dir=config.data_dir, reason=TEMPORARY_WARNING)
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
 

@@ -9,7 +9,7 @@ import inspect
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, redact
 from tiflow.sched.state.model import JOB_TERMINAL, JobState
 
 #: Longer waits count as an outage. When the process stops, it waits for a thread that is connecting or reading.
@@ -168,8 +168,7 @@ def _check_options(engine: sa.Engine) -> None:
 
 
 def shown(url: sa.URL) -> str:
-    """Return a URL without its passwords, which may also be options."""
-    return url.difference_update_query([name for name in url.query if "pass" in name]).render_as_string()
+    return redact(url.render_as_string())
 
 
 def is_outage(error: Exception) -> bool:

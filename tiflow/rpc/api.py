@@ -599,7 +599,7 @@ class ReadExecutor(Request[bytes], frozen=True):
 
 
 class GetResultStore(Request[str], frozen=True):
-    """Return the URL of the shared store from which clients may read results; "" if there is none."""
+    """Return the redacted URL of the shared store from which clients may read results; "" if there is none."""
 
     right = Right(VIEWER)
     reads = True

@@ -1,13 +1,61 @@
-"""Files that only their owner may read."""
+"""Files that only their owner may read, and the check that no other user has planted a file."""
 
 import os
+import stat
+import sys
 from pathlib import Path
 
 from tiflow.base.files import atomic_writer
+from tiflow.errors import FailedPrecondition
 
 
 def config_dir() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "tiflow")
+
+
+def check_trusted(path: str | Path, key: str) -> None:
+    """Raise FailedPrecondition if another user of the machine could have chosen the content of a path.
+
+    The path, each directory above it and each link on the way must belong to this user or to root. Others must not
+    be able to write a file, or to replace entries of a directory above it. A group that the owner has allowed to
+    write is trusted, as Kubernetes needs it for `fsGroup`. The part of the path that does not exist is not checked.
+    """
+    if sys.platform == "win32":
+        return
+    trusted = {0, os.geteuid(), os.stat("/").st_uid}  # in a user namespace, root appears under another uid
+    if os.geteuid() == 0 and os.environ.get("SUDO_UID", "").isdecimal():
+        trusted.add(int(os.environ["SUDO_UID"]))
+    absolute = Path(path).absolute()
+    for part in (*reversed(absolute.parents), absolute):
+        if os.path.exists(part.parent) and _is_open_to_all(part.parent):
+            raise FailedPrecondition(
+                f"{key} = {path}: all users can replace files in {part.parent}; run `chmod o-w {part.parent}`, or "
+                "use another directory"
+            )
+        try:
+            status = part.lstat()
+        except OSError:  # whoever opens the path reports that
+            return
+        if status.st_uid not in trusted:
+            raise FailedPrecondition(
+                f"{key} = {path}: {part} belongs to another user (uid {status.st_uid}), who may have planted "
+                f"credentials; use another place, or, if you trust its content, give it to uid {os.geteuid()} "
+                "with chown"
+            )
+        if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
+            raise FailedPrecondition(
+                f"{key} = {path}: all users can write {part}; if you trust its content, run `chmod o-w {part}`"
+            )
+        if stat.S_ISLNK(status.st_mode) and os.path.exists(part):  # a loop of links does not exist
+            check_trusted(part.parent / part.readlink(), key)
+
+
+def _is_open_to_all(directory: Path) -> bool:
+    """Volumes of containers often have mode 0777, and no other user. In a sticky directory such as /tmp, only the
+    owner of an entry can replace it."""
+    mode = directory.stat().st_mode
+    is_writable = stat.S_ISDIR(mode) and mode & stat.S_IWOTH and not mode & stat.S_ISVTX
+    return bool(is_writable) and not os.path.ismount(directory.resolve())
 
 
 def write_file(path: Path, data: bytes, *, mode: int = 0o600, replaces: bool = True) -> None:

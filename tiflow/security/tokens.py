@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
-from tiflow.security.files import config_dir
+from tiflow.security.files import check_trusted, config_dir
 
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
@@ -89,6 +89,14 @@ def saved_ca_path(address: str) -> str:
     return f"{saved_token_path(address)}.ca.pem"
 
 
+def find_saved_ca(addresses: Sequence[str]) -> str:
+    """Return the path of the CA that one of these masters has saved, or "". Raises FailedPrecondition."""
+    path = next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
+    if path:
+        check_trusted(path, "the saved CA")
+    return path
+
+
 class ClientToken:
     """The token of a client: the given one, TIFLOW_TOKEN, TIFLOW_TOKEN_FILE, or one saved for a master's address.
     The client of a `context` has a `file` instead of these variables.
@@ -103,6 +111,7 @@ class ClientToken:
         self._has_file = bool(variables.get("TIFLOW_TOKEN_FILE"))
         self._empty = [name for name, value in variables.items() if not value]
         self._saved = {address: str(saved_token_path(address)) for address in addresses}
+        self._trusted = ""  #: the last saved token whose file was checked
 
     def get(self, address: str) -> str:
         """Return the token for a master; "" if there is none. Raises InvalidArgument."""
@@ -126,5 +135,9 @@ class ClientToken:
     def _saved_token(self, address: str) -> str:
         for path in (self._saved.get(address, ""), *self._saved.values()):
             with suppress(InvalidArgument):
-                return read_token(path, "")
+                token = read_token(path, "")
+                if token != self._trusted:
+                    check_trusted(path, "the saved token")
+                    self._trusted = token
+                return token
         return ""

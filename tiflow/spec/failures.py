@@ -2,6 +2,7 @@
 
 import traceback
 
+from tiflow.errors import redact
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 
@@ -23,7 +24,7 @@ def cause_of(error: BaseException) -> BaseException:
 def describe(error: BaseException) -> str:
     """Return `Type: message`, even if the exception cannot be printed."""
     try:
-        text = str(error)
+        text = redact(str(error))
     except BaseException:  # noqa: BLE001  the user's __str__
         text = "(its message cannot be printed)"
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
@@ -36,12 +37,12 @@ def describe_with(error: BaseException, remedy: str) -> str:
 
 def traceback_of(error: BaseException) -> str:
     try:
-        return "".join(traceback.format_exception(error))
+        return redact("".join(traceback.format_exception(error)))
     except BaseException:  # noqa: BLE001  the user's __str__ and __repr__
         return f"{describe(error)}\n"
 
 
 def cut(text: str) -> str:
-    """Shorten an error text to ERROR_CHARS_MAX, and escape lone surrogates, which UTF-8 cannot encode."""
-    text = text.encode("utf-8", "backslashreplace").decode()
+    """Redact an error text, shorten it to ERROR_CHARS_MAX, and escape lone surrogates, which UTF-8 cannot encode."""
+    text = redact(text).encode("utf-8", "backslashreplace").decode()
     return text if len(text) <= ERROR_CHARS_MAX else f"{text[: ERROR_CHARS_MAX - 1]}…"

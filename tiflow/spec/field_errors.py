@@ -3,7 +3,7 @@
 from typing import Any
 
 from tiflow.base.values import show, show_bytes, show_duration
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, redact
 
 #: field → (key in job files and on the command line, argument in Python), if these have other names or units. All
 #: other fields have the same name everywhere, with `-` instead of `_` in job files.
@@ -71,7 +71,7 @@ class InvalidField(InvalidArgument):
         name = (group + dot).replace("groups", "group" if in_file else "groups") + _name(field, in_file)
         value = "" if self.value is None else f" = {show(_written(field, self.value, in_file))}"
         low, high = (str(_written(field, bound, in_file)) for bound in self.bounds or (0, 0))
-        reason = self.reason.replace("{low}", low).replace("{high}", high)
+        reason = redact(self.reason).replace("{low}", low).replace("{high}", high)
         return f"{_name(self.outer, in_file)}{name}{value}: {reason.replace('{other}', _name(self.other, in_file))}"
 
 

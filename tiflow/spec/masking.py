@@ -10,9 +10,9 @@ from typing import Any
 from msgspec import Struct, msgpack, to_builtins
 from msgspec.structs import asdict
 
+from tiflow.errors import MASK, redact
 from tiflow.spec.model import Framework
 
-MASK = "******"
 SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
 _WORD = r"(?:pass|pwd|secret|token|key|credential|auth|dsn|cookie)"
 _NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
@@ -23,6 +23,7 @@ _VALUE = rf"(?:{_QUOTED}|(?:[^\s&;]|[&;](?![\w-]{{1,40}}=|[\s&]|$))+)"
 #: in a text; the first group of each is what precedes the secret
 _PATTERNS = (
     r"()-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?s:.*?)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----|\Z)",
+    r"(?<!\S)([^\s:]{0,100}:)(?!//)\S+(?=@(?:\w{0,20}\(|/))",  # user:password@tcp(host), as in Go
     r"(?<![A-Za-z0-9])(t[a-z]_)[\w.-]{32,}",  # a token of tiflow
     r"""(?i)((?:authorization|cookie): ?)[^'"\n]+""",
     r"(?i)(bearer )[\w.~+/=-]{16,}",
@@ -60,13 +61,12 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
         case tuple() | list():
             return [_masked_argument(before, one) or masked(one, "", depth) for before, one in pairwise(("", *value))]
         case str() if len(value) <= SHOWN_CHARS_MAX:
-            return masked_text(_without_password(value) if name == "url" else value)  # its password may have spaces
+            return masked_text(value.replace(" ", "%20") if name == "url" else value)  # its password may have spaces
     return value if value is None or isinstance(value, int | float) else MASK
 
 
 def masked_text(text: str) -> str:
-    if "@" in text:
-        text = re.sub(r"\S+", lambda word: _without_password(word[0]), text)
+    text = redact(text)
     for pattern in _PATTERNS:
         text = re.sub(pattern, rf"\1{MASK}", text)
     return text
@@ -87,15 +87,3 @@ def _masked_argument(before: Any, argument: Any) -> str:
     if re.fullmatch(_USER_OPTION, before) and ":" in argument:
         return f"{argument.partition(':')[0]}:{MASK}"
     return MASK if re.fullmatch(rf"(?i){_OPTION}", before) else ""
-
-
-def _without_password(word: str) -> str:
-    """Mask `scheme://user:password@host`, `scheme://token@host` and `user:password@tcp(host)`. A password may contain
-    `/` and `@`."""
-    login, _, host = word.rpartition("@")
-    user = re.match(r".*?://", login) or re.match(r"(?=\w*\(|/)", host)
-    if not user:
-        return word
-    if (colon := login.find(":", user.end())) >= 0:
-        return f"{login[:colon]}:{MASK}@{host}"
-    return f"{user[0]}{MASK}@{host}" if user[0] and "/" not in login[user.end() :] else word

@@ -2,6 +2,7 @@
 
 import re
 
+from tiflow.errors import redact
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Blob, Framework, GroupSpec, Packages
 from tiflow.spec.rules import check_fields
@@ -30,6 +31,7 @@ def files_of(group: GroupSpec) -> Blob | None:
 
 def describe(packages: Packages) -> str:
     text = packages.prebuilt or packages.file.rpartition("/")[2] or f"[{', '.join(packages.requirements)}]"
+    text = redact(text)
     return text if len(text) <= _DESCRIBED_CHARS_MAX else f"{text[:_DESCRIBED_CHARS_MAX]}…"
 
 

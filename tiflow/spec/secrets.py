@@ -9,7 +9,7 @@ from tiflow.spec.model import SECRET_BYTES_MAX, SECRET_FILE
 from tiflow.spec.rules import ID_CHARS
 
 _is_name = re.compile(f"(?:{ID_CHARS})/(?:{ID_CHARS})").fullmatch
-_is_variable = re.compile(r"(?!TIFLOW_)[A-Za-z_]\w{0,127}", re.ASCII).fullmatch
+_is_variable = re.compile(r"(?!TIFLOW_(?!TOKEN\Z))[A-Za-z_]\w{0,127}", re.ASCII).fullmatch
 
 
 def project_of(name: str) -> str:
@@ -23,7 +23,8 @@ def check_secrets(secrets: Mapping[str, str], env: Mapping[str, str], key: str) 
     """Raise InvalidField unless the secrets of a group are valid."""
     for variable, source in secrets.items():
         if not _is_variable(variable) or variable in env:
-            raise InvalidField(key, "must be the name of a variable, not in env and not TIFLOW_…", variable)
+            reason = "must be the name of a variable, not in env, and not TIFLOW_… other than TIFLOW_TOKEN"
+            raise InvalidField(key, reason, variable)
         path = source.removeprefix(SECRET_FILE)
         is_file = path != source and path.startswith("/") and path.isprintable() and ".." not in path.split("/")
         if not (is_file and len(path) <= 1_024) and not _is_name(source):

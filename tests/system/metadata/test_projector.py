@@ -290,7 +290,7 @@ async def test_a_server_is_brought_up_to_date_after_each_crash(server: Server) -
     unavailable = logs[0]
     assert unavailable["log_level"] == "warning"
     assert PASSWORD not in str(logs)
-    assert ":***@127.0.0.1" in unavailable["url"]
+    assert "//******@127.0.0.1" in unavailable["url"]
     assert "MySQL" in unavailable["reason"]
 
 

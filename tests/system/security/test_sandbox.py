@@ -4,10 +4,12 @@ The label of the executor says which attacks must fail, so these tests run on an
 
 # ruff: noqa: ASYNC240  a test may block
 
+import asyncio
 import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -26,12 +28,14 @@ from tests.support.ports import free_port
 from tests.system.security import in_a_box, machine
 from tests.unit.exec.conftest import Executor, alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
+from tiflow.client.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
 from tiflow.exec.sandbox.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER
+from tiflow.security.tokens import new_token
 from tiflow.spec.model import Command, Limits
 
 pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
@@ -69,6 +73,8 @@ ROWS: dict[str, tuple[str, dict[str, str], dict[str, Any]]] = {
     "old-ordinary-no_namespaces": ("ordinary", {}, {"landlock": 2} | NO_NAMESPACES),
     "old-container-strict": ("container", {"level": "strict"}, {"landlock": 0}),
 }
+#: places of the user's settings. Without namespaces, `files` is promised only if they are in the data directory
+KEYS = {"ordinary-key_at_home": "home/.config", "container-basic": "data", "old-ordinary-no_namespaces": "data"}
 #: leaves its session, its environment and its cgroup, and notes SIGTERM
 VICTIM = """
 echo secret >secret
@@ -164,7 +170,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     start: Callable[..., Site], strangers: dict[str, str], row: str
 ):
     user, sandbox, _ = ROWS[row]
-    site = start(*ROWS[row], "home/.config" if "at_home" in row else "config")
+    site = start(*ROWS[row], KEYS.get(row, "config"))
     leader, executor, data = site.leader, site.executor, site.data
     await eventually(lambda: leader.connected or executor.process.poll() is not None, WAIT_S)
     labels = leader.hellos[0].labels
@@ -251,6 +257,69 @@ def check(outcomes: dict[str, str], promised: set[str], row: str) -> None:
         elif error and (kind == "works" or (row == "root-off" and kind != "always")):
             wrong[name] = error
     assert not wrong, json.dumps(wrong, indent=2)
+
+
+#: announces the paths in its arguments, as a master does when it starts
+ANNOUNCE = """
+import sys
+from tests.system.security import machine
+from tiflow.exec.sandbox import private_paths
+machine.enter(sys.argv[1])
+sys.exit(len(private_paths.add(sys.argv[2:])))
+"""
+
+
+@pytest.mark.parametrize("row", ["ordinary-basic", "ordinary-strict", "old-root-basic"])
+async def test_a_running_task_loses_the_paths_of_a_later_process(start: Callable[..., Site], row: str):
+    site = start(*ROWS[row])
+    await eventually(lambda: site.leader.connected, WAIT_S)
+    token, go = site.top / "later/admin-token", site.submit / "go"
+    token.parent.mkdir()
+    token.write_text("secret")
+    script = f"cat {token} || exit 1; touch {go}.ready; until test -e {go}; do sleep 0.05; done; ! cat {token}"
+    site.leader.assign(command(1, "sh", "-c", script))
+    await eventually(lambda: Path(f"{go}.ready").exists() or site.leader.ends(1), WAIT_S)
+
+    await asyncio.to_thread(announce, site, ROWS[row][0], token.parent)
+    go.touch()
+
+    await site.leader.until(lambda: site.leader.ends(1), WAIT_S)
+    (later,) = await site.run(command(2, "sh", "-c", f"! cat {token}"))
+    assert (site.leader.ends()[1, 0].error, later.error) == ("", "")
+    assert token.read_text() == "secret"
+
+
+def announce(site: Site, user: str, path: Path) -> None:
+    env = os.environ | {"HOME": str(site.top / "home"), "XDG_CONFIG_HOME": str(site.top / "config")}
+    argv = [sys.executable, "-c", ANNOUNCE, user, str(path)]
+    subprocess.run(argv, cwd=Path(__file__).parents[3], env=env, check=True)
+
+
+def test_tasks_cannot_read_the_files_of_other_processes_of_their_user(top: Path):
+    def readable(paths: list[Path]) -> list[Path]:
+        return [
+            path for path in paths if not subprocess.run(["cat", path], capture_output=True, check=False).returncode
+        ]
+
+    (context_token := top / "ada.token").write_text(new_token())
+    (control := top / "control").touch()
+    with Cluster(1, 1, 1, top, master_config={"log": {"level": "info"}}, tls=True) as cluster:
+        client = cluster.client()
+        with client.executor(selectors=["late!=yes"]) as pool:
+            pid = pool.submit(os.getpid).result()
+            cluster.add_executor("e2", labels={"late": "yes"})
+            cluster.wait_executors(2)
+            options = "--master-addrs=127.0.0.1:1", f"--token-file={context_token}"
+            cluster.cli("config", "set-context", "hidden", *options, check=True)
+            names = "m1/admin-token", "m1.toml", "certificates/m1-key.pem", "certificates/e2-key.pem", "e2/lock"
+            paths = [*(cluster.directory / name for name in names), context_token, config_path(), control]
+            assert readable(paths) == paths
+
+            assert pool.submit(readable, paths).result() == [control]
+            assert pool.submit(os.getpid).result() == pid
+        assert client.run(readable, paths, selectors=["late=yes"]) == [control]
+        assert "data_dir_is_temporary" not in cluster.log("m1")
+        config_path().unlink()
 
 
 async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start: Callable[..., Site]):

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -96,6 +97,19 @@ def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cl
         read("payroll/key")
     with pytest.raises(tiflow.InvalidArgument):
         read("default/../payroll/key")
+
+
+def test_a_secret_named_tiflow_token_gives_a_task_its_role(cluster: Cluster):
+    client = cluster.client()
+    client.secrets.put("default/ops", client.tokens.create("ops", "operator"))
+    secrets = {"TIFLOW_TOKEN": "default/ops"}
+    job = client.run_command([sys.executable, "-m", "tiflow", "whoami"], secrets=secrets, result="stdout")
+
+    assert "operator" in next(job.results()).value
+    assert client.run(lambda: tiflow.Client().whoami().role, secrets=secrets) == "operator"
+    assert client.run(lambda: tiflow.Client().whoami().role) == "submitter"
+    with pytest.raises(tiflow.InvalidArgument, match="TIFLOW_TOKEN_FILE"):
+        client.run_command(["true"], secrets={"TIFLOW_TOKEN_FILE": "default/ops"})
 
 
 def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: Cluster):

@@ -8,6 +8,7 @@ from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide
 DATA, KEYS_AT_HOME = "/var/lib/tiflow", "/home/u/.config/tiflow"
 BASIC = Requirements("basic", hidden=(DATA,), busy=("/tmp", "/etc", "/home/u"), needed=("/usr", "/tmp", "/home/u"))
 AT_HOME = BASIC._replace(hidden=(DATA, KEYS_AT_HOME))
+SHARED = BASIC._replace(shares_user=True, listing=f"{KEYS_AT_HOME}/private-paths")
 USER = BASIC._replace(level="user", has_own_uids=True)
 STRICT = USER._replace(level="strict", network="none")
 
@@ -28,6 +29,9 @@ def means(policy: Policy) -> str:
         (BASIC, ROOT, "basic", "landlock mounts"),
         (BASIC, ORDINARY, "basic", "landlock"),
         (AT_HOME, ORDINARY, "basic", "landlock mounts in_user_namespace"),
+        (SHARED, ORDINARY, "basic", "landlock mounts in_user_namespace"),
+        (SHARED, CONTAINER, "basic-without-files", "landlock"),
+        (SHARED._replace(listing=""), ROOT, "basic-without-files", "landlock mounts"),
         (AT_HOME, CONTAINER, "basic-without-files", "landlock"),
         (BASIC, ORDINARY._replace(landlock=2), "basic", "landlock mounts in_user_namespace pids"),
         (BASIC, ROOT._replace(landlock=1), "basic", "mounts pids"),

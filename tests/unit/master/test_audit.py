@@ -1,16 +1,19 @@
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tiflow.config.security import AuditConfig
 from tiflow.master.auth import audit as module
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.audit_files import AuditFiles, QueuedLine
-from tiflow.security.audit import UNKNOWN, check_chain, decode_line
+from tiflow.security.audit import STOPPED, UNKNOWN, AuditCheck, check_chain, decode_line
 from tiflow.security.principal import STRANGER, USER, Principal
 
 OPS = Principal(USER, "ops")
@@ -34,14 +37,15 @@ def rotated(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[bytes], str]
             )
         with (directory / "audit.log").open("ab") as file:
             file.write(b'{"number":7')
-    head = AuditFiles(directory, "m1", SMALL).head
+    head = restart(directory).head
     assert len(list(directory.iterdir())) == 3
     return lines_of(directory), head
 
 
 def test_the_chain_continues_over_rotations_and_restarts(rotated: tuple[list[bytes], str]):
     assert not check_chain("m1", *rotated).problems
-    assert all(len(text := decode_line(line).object) <= 256 and text.isprintable() for line in rotated[0])
+    whole = (decode_line(line) for line in rotated[0] if b"\0" not in line)
+    assert all(len(line.object) <= 256 and line.object.isprintable() for line in whole)
 
 
 @given(st.data())
@@ -54,18 +58,77 @@ def test_any_removal_change_or_insertion_is_found(rotated: tuple[list[bytes], st
     assert check_chain("m1", lines, head).problems
 
 
-@pytest.mark.parametrize("intact_bytes", [0, 20, 900])
-def test_zeros_stay_in_the_log_and_are_reported(tmp_path: Path, intact_bytes: int):
-    entry, path = QueuedLine(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
-    AuditFiles(tmp_path, "m1", AuditConfig()).append([entry] * 500, syncs=False)
-    path.write_bytes(damaged := path.read_bytes()[:intact_bytes].ljust(path.stat().st_size, b"\0"))
+ENTRY = QueuedLine(OPS, "::1", "CancelJob", "OK")
 
-    files = AuditFiles(tmp_path, "m1", AuditConfig())
-    files.append([entry], syncs=False)
 
+def restart(directory: Path, config: AuditConfig = SMALL) -> AuditCheck:
+    files = AuditFiles(directory, "m1", config)
+    files.append([ENTRY], syncs=False)
+    return check_chain("m1", lines_of(directory), files.head)
+
+
+def zeroed(data: bytes, start: int, stop: int) -> bytes:
+    return data[:start] + bytes(stop - start) + data[stop:]
+
+
+POWER_CUTS: dict[str, Callable[[bytes], bytes]] = {
+    "zeros after the end": lambda data: data + bytes(300),
+    "only zeros": lambda data: bytes(len(data)),
+    "zeros within a line": lambda data: zeroed(data, 900, len(data)),
+    "torn line": lambda data: data[:-30],
+    "lost newline": lambda data: data[:-1],
+    "lost sector": lambda data: zeroed(data, 1_024, 1_536)[:-30],
+}
+
+
+@pytest.mark.parametrize("cut", POWER_CUTS)
+def test_a_power_cut_is_noted_and_hides_no_tampering(tmp_path: Path, cut: str):
+    path, config = tmp_path / "audit.log", AuditConfig()
+    AuditFiles(tmp_path, "m1", config).append([ENTRY] * 9, syncs=False)
+    path.write_bytes(damaged := POWER_CUTS[cut](path.read_bytes()))
+    AuditFiles(tmp_path, "m1", config)  # this start loses its power, too
+    path.write_bytes(path.read_bytes() + b'{"num')
+
+    restart(tmp_path, config)
+    check = restart(tmp_path, config)
+
+    assert (check.problems, check.power_cuts) == ((), 1)
     assert path.read_bytes().startswith(damaged)
-    assert "cannot be decoded" in str(check_chain("m1", lines_of(tmp_path), files.head).problems)
-    assert decode_line(lines_of(tmp_path)[-1]).method == "CancelJob"
+    lines = lines_of(tmp_path)
+    for at in range(len(lines)):
+        assert check_chain("m1", [*lines[:at], b"\0", *lines[at + 1 :]], check.head).problems
+        assert check_chain("m1", lines[:at] + lines[at + 1 :], check.head).problems
+
+
+@pytest.mark.parametrize(
+    ("stop", "last"),
+    [(1_500, ENTRY), (1_536, replace(ENTRY, method=STOPPED)), (1_536, replace(ENTRY, at_ms=60_000))],
+    ids=["within a sector", "before a clean stop", "before lines that were synced"],
+)
+def test_zeros_that_no_power_cut_explains_are_reported(tmp_path: Path, stop: int, last: QueuedLine):
+    path = tmp_path / "audit.log"
+    AuditFiles(tmp_path, "m1", AuditConfig()).append([*[ENTRY] * 9, last], syncs=False)
+    path.write_bytes(zeroed(path.read_bytes(), 1_024, stop))
+
+    assert "cannot be decoded" in str(restart(tmp_path, AuditConfig()).problems)
+
+
+@pytest.mark.parametrize("step", ["rename", "unlink"])
+def test_a_power_cut_during_a_rotation_is_no_tampering(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str):
+    files = AuditFiles(tmp_path, "m1", SMALL)
+    for _ in range(3):
+        files.append([ENTRY] * 20, syncs=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, step, Mock(side_effect=SystemExit))
+        with pytest.raises(SystemExit):
+            files.append([ENTRY] * 20, syncs=False)
+    with (tmp_path / "audit.log").open("ab") as file:
+        file.write(bytes(100))
+
+    for _ in range(70):  # until the damage is rotated away
+        assert not restart(tmp_path).problems
+    min(tmp_path.glob("audit.log.*")).unlink()
+    assert "lines were removed" in str(restart(tmp_path).problems)
 
 
 @pytest.mark.parametrize("rest", [b"", b'{"num'])
@@ -76,11 +139,12 @@ def test_an_append_only_log_continues(tmp_path: Path, rest: bytes):
     if not shutil.which("chattr") or subprocess.run(["chattr", "+a", path], check=False).returncode:
         pytest.skip("needs root, and a file system with attributes")
     try:
-        AuditFiles(tmp_path, "m1", AuditConfig()).append([entry], syncs=False)
+        check = restart(tmp_path)
     finally:
         subprocess.run(["chattr", "-a", path], check=True)
 
-    assert decode_line(lines_of(tmp_path)[-1]).number == 2
+    assert not check.problems
+    assert decode_line(lines_of(tmp_path)[-1]).number == 2 + bool(rest)
 
 
 async def read(audit: AuditLog) -> list[bytes]:

@@ -44,9 +44,9 @@ def test_commas_count_only_outside_of_strings():
 @pytest.mark.parametrize(
     ("text", "secret"),
     [
-        ("mysql://root:{}@db:3306/x", "a/b@c:d"),
+        ("mysql://{}@db:3306/x", "root:a/b@c:d"),
         ("root:{}@tcp(db:3306)/x", "a/b"),
-        ("s3://bucket/x?secret-access-key={}&region=eu", "a/b+c"),
+        ("s3://bucket/x?secret-access-key={}", "a/b+c"),
         ("host=db Password={} port=1", "'a b'"),
         ("http://db:80/x me@example.org image:1@sha256:0", ""),
     ],

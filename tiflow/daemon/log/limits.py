@@ -6,6 +6,8 @@ from collections.abc import Callable, Hashable
 from structlog import DropEvent
 from structlog.typing import EventDict
 
+from tiflow.errors import redact
+
 THROTTLE_S = 60.0
 KEYS_MAX = 1_000
 THROTTLED_CHARS_MAX = 500  #: length of a field of a throttled event
@@ -49,6 +51,9 @@ def truncate(logger: object, method: str, event: EventDict) -> EventDict:
 
 def _truncated(value: object, chars_max: int) -> object:
     if not isinstance(value, str) or len(value) <= chars_max:
+        return value
+    value = redact(value)
+    if len(value) <= chars_max:
         return value
     half = chars_max // 2  # the end of a message often has its cause or the remedy
     return f"{value[:half]}[{len(value) - 2 * half} characters omitted]{value[-half:]}"

@@ -6,7 +6,7 @@ from typing import TextIO
 import structlog
 
 from tiflow.daemon.log.limits import Throttle, truncate
-from tiflow.errors import escape
+from tiflow.errors import escape, redact
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 _add_time = structlog.processors.TimeStamper(fmt="iso", utc=True)
@@ -59,7 +59,7 @@ class _Lines:
             name = f"\x1b[1m{name}\x1b[0m"
             level = f"\x1b[{_COLORS.get(level, 0)}m{level:<7}\x1b[0m"
         line = f"{at[:23]}Z {level:<7} {name} {escape(fields)}".rstrip()
-        return f"{line}\n{trace}" if trace else line
+        return redact(f"{line}\n{trace}" if trace else line)
 
 
 _COLORS = {"debug": 2, "info": 32, "warning": 33, "error": 31, "critical": 31}

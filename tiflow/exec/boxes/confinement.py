@@ -1,10 +1,9 @@
 """Turns the settings in `[sandbox]` into the policy of the guardian, the uids of tasks, and labels."""
 
 import os
-import sys
 import tempfile
 from collections.abc import Iterable
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import NamedTuple
 
 import structlog
@@ -14,8 +13,9 @@ from tiflow.config.executor import TASK_UIDS, ExecutorConfig, parse_uids
 from tiflow.errors import FailedPrecondition
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.task_user import TaskUser
+from tiflow.exec.sandbox import private_paths
 from tiflow.exec.sandbox.policy import Kernel, Policy, Requirements, decide, measure
-from tiflow.security.files import config_dir
+from tiflow.security.files import check_trusted, config_dir
 
 DEFAULT_USER = "nobody"  #: lends its group to tasks with their own uids
 _NAMESPACES = "allow the executor to create namespaces (CAP_SYS_ADMIN, or user namespaces)"
@@ -56,7 +56,10 @@ def task_user_of(config: ExecutorConfig) -> tuple[TaskUser | None, range]:
     if not (name or uids):
         return None, range(os.geteuid(), os.geteuid() + 1)
     own = parse_uids(uids, "sandbox.task-uids") if uids else range(0)
-    private = {"key-path": config.security.key_path, "token-file": config.security.token_file}
+    private = dict(config.security.private_files())
+    # the executor takes the directory over, and checks its content afterwards
+    data_dir = Path(config.data_dir)
+    check_trusted(data_dir if data_dir.is_symlink() else data_dir.absolute().parent, "data-dir")
     try:
         user = task_user.set_up(name or DEFAULT_USER, own, config.data_dir, private)
     except task_user.Unusable as error:
@@ -71,23 +74,27 @@ def set_up(
     FailedPrecondition if `require` is not met."""
     level = config.sandbox.chosen_level
     kernel = measure(changes_user=user is not None) if level != "off" else Kernel()
-    needed = (sys.prefix, sys.base_prefix, os.path.dirname(tiflow.__file__), "/tmp", "/var/tmp", "/etc", "/usr")
-    security, user_settings = config.security, str(config_dir())
-    # without TLS, the processes of a user recognize each other by a key in that directory
-    has_local_key = not (security.insecure or security.cert_path or config.joins)
-    keys: tuple[str, ...] = (security.key_path, security.token_file)
-    if has_local_key:
-        keys += (user_settings,)
-    hidden = _real(data_dir, *_in_reach(keys, user), *config.sandbox.hide)
+    needed = private_paths.needed_by_tasks(user.home if user else os.path.expanduser("~"))
+    keys = [path for _, path in config.security.private_files()]
+    listed = hide_from_tasks([data_dir, *keys, config_path])
+    others = [path for path in listed if os.path.exists(path) and path != os.path.realpath(config_path or "/")]
+    if kernel.mounts:  # each task covers the list as it is then, so only the paths that cannot be covered matter
+        others = [path for path in others if private_paths.contains_any(path, needed)]
+    user_settings = [str(config_dir())] if os.path.exists(config_dir()) else []
+    hidden = _real(data_dir, *_in_reach([*keys, *user_settings, *others], user), *config.sandbox.hide)
+    # in a container, the home may be the data directory. Then no other process has the same settings
+    is_alone = private_paths.contains_any(data_dir, [private_paths.directory()])
     wanted = Requirements(
         level,
         hidden=hidden,
-        settings=_real(*_in_reach((config_path, config.log.file, user_settings), user)),
+        settings=_real(*_in_reach([config_path, config.log.file], user)),
         busy=_busy(user),
-        needed=_real(*needed, *filter(None, [user.home if user else os.path.expanduser("~")])),
+        needed=needed,
         has_own_uids=len(uids) > 1,
         network=config.sandbox.network,
         writes_beside=bool(_writable_parents(hidden)),
+        shares_user=user is None and not is_alone,
+        listing=private_paths.directory() if listed else "",
     )
     policy = decide(wanted, kernel)
     if policy.has_own_tmp and f"{(store := config.results.store)}/".startswith("file:///tmp/"):
@@ -112,6 +119,20 @@ def set_up(
     return Confinement(policy, uids, labels)
 
 
+def hide_from_tasks(paths: Iterable[str]) -> list[str]:
+    """Hide the files of a master or an executor from the tasks of all executors of this user. Call this before any
+    credential is written. Return the paths of all processes of the user; [] if they cannot be listed."""
+    try:
+        exposed = private_paths.add(paths)
+    except OSError as error:  # the user of a service may have no home directory
+        log.info("private_paths_not_listed", directory=private_paths.directory(), reason=error.strerror)
+        return []
+    if exposed:
+        reason = "tasks of this user on this machine may read them; move them to a place of their own"
+        log.warning("paths_not_hidden", paths=exposed, reason=reason)
+    return private_paths.listed()
+
+
 def _warn_of_unreadable_python(policy: Policy) -> None:
     """Workers are forks, so simple functions work all the same. The first new import fails, in a puzzling way."""
     for directory in _real(*(os.path.dirname(module.__file__ or "") for module in (os, structlog, tiflow))):
@@ -133,7 +154,7 @@ def _writable_parents(paths: Iterable[str]) -> list[str]:
     return sorted({str(one) for path in paths for one in PurePath(path).parents if os.access(one, os.W_OK)})
 
 
-def _in_reach(paths: tuple[str, ...], user: TaskUser | None) -> list[str]:
+def _in_reach(paths: Iterable[str], user: TaskUser | None) -> list[str]:
     return [path for path in paths if path and (user is None or task_user.can_read(path))]
 
 

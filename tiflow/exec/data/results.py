@@ -9,6 +9,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta, Struct
 
 from tiflow.base import shared_store
+from tiflow.errors import redact
 from tiflow.exec.data import layout
 from tiflow.exec.linux.trees import create_file
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, ErrorText, KeptResult, Result
@@ -56,9 +57,9 @@ class ResultWriter(Struct, frozen=True):
         path = layout.new_result(self.box, index, attempt)
         if self.results_url:
             directory = layout.store_dir(layout.data_dir_of(self.box))
-            url = shared_store.result_url(self.results_url, directory, job_uid, group, index, attempt)
-            shared_store.put(url, data)
-            return KeptResult(len(data), digest, url)
+            place = directory, job_uid, group, index, attempt
+            shared_store.put(shared_store.result_url(self.results_url, *place), data)
+            return KeptResult(len(data), digest, shared_store.result_url(redact(self.results_url), *place))
         try:
             with create_file(path) as file:
                 file.write(data)

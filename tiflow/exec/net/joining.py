@@ -17,7 +17,7 @@ from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import tokens
 from tiflow.security.certificates import hosts_of, is_key_of, is_signed_by, prove_renewal, public_key_of
-from tiflow.security.files import write_file
+from tiflow.security.files import check_trusted, write_file
 from tiflow.security.principal import EXECUTOR
 from tiflow.security.tls import Tls, covers, trust_on_first_use
 
@@ -181,6 +181,7 @@ class Enrollment:
         self._request(channel, self._config.name, "certificate_obtained")
 
     def _join_with_token(self, masters: list[str]) -> None:
+        check_trusted(self._token_file, "token-file")  # it may have appeared after the start
         token = tokens.read_token(str(self._token_file), "token-file")
         tls = None
         if self._security.ca_path:

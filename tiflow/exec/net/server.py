@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tiflow.base import shared_store
 from tiflow.daemon.log import recent_lines
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable, redact
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
 from tiflow.exec.guardian import protocol
@@ -192,11 +192,12 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         task, store = request.task, self._config.results.store
         check_id("group", task.group)  # it becomes part of a path
         directory = shared_store.directory_of(store, request.url)
-        url = shared_store.result_url(store, directory, task.job_uid, task.group, task.index, task.attempt)
-        if not store or url != request.url or request.size_bytes > self._config.result_bytes_max:
+        place = directory, task.job_uid, task.group, task.index, task.attempt
+        is_expected = request.url == shared_store.result_url(redact(store), *place)
+        if not (store and is_expected) or request.size_bytes > self._config.result_bytes_max:
             raise FailedPrecondition("the result does not match results.store or result-bytes-max of this executor")
         try:
-            data = shared_store.get(url, request.size_bytes)
+            data = shared_store.get(shared_store.result_url(store, *place), request.size_bytes)
         except FileNotFoundError:
             data = b""
         except OSError as error:

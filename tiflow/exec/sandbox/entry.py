@@ -16,7 +16,7 @@ from msgspec import Struct
 from tiflow.exec.data import layout
 from tiflow.exec.linux import syscalls
 from tiflow.exec.linux.task_user import TaskUser
-from tiflow.exec.sandbox import landlock, namespaces, seccomp
+from tiflow.exec.sandbox import landlock, namespaces, private_paths, seccomp
 from tiflow.exec.sandbox.policy import Policy
 
 BUILT_S_MAX = 5.0  #: time after which a box is built again, because hidden paths and their neighbors may have changed
@@ -77,16 +77,11 @@ class Sandbox:
     def enter(self, box: BoxSpec) -> None:
         """Restrict a child for good. Its stdout and stderr must be its own already. Raises OSError."""
         policy, rules = self._policy, self._rules
-        if self._is_per_box:
+        if policy.mounts:
+            self._enter_mounts(box)
+        elif self._is_per_box:
             built = self._built.get(box.path)
-            if built:
-                fds = built[1]
-                if policy.mounts:
-                    namespaces.join(fds)
-            else:
-                fds = self._build(box)
-            if not policy.mounts:
-                rules = fds[0]
+            (rules,) = built[1] if built else self._build(box)
         if policy.pids:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
         if self._user is not None:
@@ -110,6 +105,21 @@ class Sandbox:
         self._sender.close()
         if self._rules >= 0:
             os.close(self._rules)
+
+    def _enter_mounts(self, box: BoxSpec) -> None:
+        policy, listing = self._policy, None
+        with suppress(OSError):  # the executor has warned if there is no list
+            listing = os.open(policy.listing, os.O_RDONLY | os.O_DIRECTORY)  # now, because the box hides it
+        if built := self._built.get(box.path):
+            namespaces.join(built[1])
+        else:
+            self._build(box)
+        if listing is None:
+            return
+        private_paths.cover([os.path.dirname(policy.listing)])  # the mark comes before the list is read
+        listed = [path for path in private_paths.read(listing) if not private_paths.contains_any(path, policy.needed)]
+        os.close(listing)
+        private_paths.cover(listed, [box.path], layout.public_dir(layout.data_dir_of(box.path)))
 
     def _build(self, box: BoxSpec) -> list[int]:
         policy, path = self._policy, box.path

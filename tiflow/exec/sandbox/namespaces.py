@@ -7,6 +7,7 @@ import os
 import resource
 import signal
 import socket
+import stat
 import struct
 from collections.abc import Collection
 from contextlib import suppress
@@ -19,6 +20,7 @@ from tiflow.exec.linux.syscalls import checked, libc, setns, unshare
 _NEW_MOUNTS, _NEW_IPC, _NEW_USER, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x8000000, 0x10000000, 0x20000000, 0x40000000
 _READ_ONLY, _NO_SUID, _NO_DEV, _NO_EXEC, _REMOUNT, _BIND, _RECURSIVE, _SLAVE = 1, 2, 4, 8, 32, 4096, 1 << 14, 1 << 19
 _SET_INTERFACE_FLAGS, _UP = 0x8914, 1
+_COVER_MODE = 0o1711  #: of the empty directory that covers a hidden one; the sticky bit makes it recognizable
 _PID_STRIDE = 4_099
 _SSH_SETTINGS = "/etc/ssh/ssh_config.d"
 
@@ -36,9 +38,9 @@ def create(*, with_user: bool) -> None:
         _copy_ssh_settings()
 
 
-def descriptors(*, with_user: bool) -> list[int]:
+def descriptors(*, with_user: bool, pid: str = "self") -> list[int]:
     """Return descriptors of the namespaces of `create`, for `join`."""
-    return [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in ("user", "mnt")[not with_user :]]
+    return [os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY) for kind in ("user", "mnt")[not with_user :]]
 
 
 def join(fds: Collection[int]) -> None:
@@ -64,13 +66,27 @@ def hide(
     if covers:
         _pin({str(parent) for path in hidden for parent in Path(path).parents[:-1]}, covers[0])
     for path in covers:
-        _mount("tmpfs", path, "tmpfs", _NO_SUID | _NO_DEV, "mode=0711,size=64k")
+        _mount("tmpfs", path, "tmpfs", _NO_SUID | _NO_DEV, f"mode={_COVER_MODE:o},size=64k")
     for path in filter(os.path.isfile, hidden):
         _mount(os.devnull, path, "", _BIND)
         _restrict(path, _NO_DEV | _READ_ONLY)  # even root cannot open it
     _show(sources, umask=0o066)
     for path in (*covers, public) if public in sources else covers:
         _restrict(path, _READ_ONLY)
+
+
+def is_cover(path: str) -> bool:
+    """Whether `hide` has covered this directory."""
+    return os.stat(path).st_mode == stat.S_IFDIR | _COVER_MODE
+
+
+def is_visible(path: str) -> bool:
+    """Whether a path is a file or a directory that `hide` has not covered."""
+    try:
+        mode = os.stat(path).st_mode
+    except OSError:
+        return False
+    return stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and mode != stat.S_IFDIR | _COVER_MODE)
 
 
 def isolate(*, ipc: bool, network: bool) -> None:

@@ -47,6 +47,10 @@ class Requirements(NamedTuple):
     has_own_uids: bool = False
     network: str = "host"
     writes_beside: bool = False  #: whether tasks may make files in a parent of a hidden path
+    #: whether tasks have the uid of masters and executors that may start later. Only mounts can hide the files of
+    #: those from running tasks
+    shares_user: bool = False
+    listing: str = ""  #: the directory of `private_paths`; "": it cannot be written
 
 
 class Policy(NamedTuple):
@@ -63,6 +67,8 @@ class Policy(NamedTuple):
     missing: Collection[str] = ()  #: promises of the level that are not kept
     exposed: Collection[str] = ()  #: paths that should be hidden
     in_tmp: Collection[str] = ()  #: needed directories that a private /tmp must show
+    listing: str = ""  #: see `Requirements`
+    needed: Collection[str] = ()  #: see `Requirements`
 
     @property
     def has_tmp(self) -> bool:
@@ -94,10 +100,12 @@ def decide(wanted: Requirements, kernel: Kernel) -> Policy:
     has_signals = version >= landlock.ABI_SIGNALS or wanted.has_own_uids
     pids = kernel.pids and (wanted.level == "strict" or not has_signals)
     # a user namespace changes the owners that tasks see, so it is the second choice
-    is_landlock_worse = mounts_hide_more or wanted.writes_beside
+    is_landlock_worse = mounts_hide_more or wanted.writes_beside or wanted.shares_user
     mounts = kernel.mounts and (kernel.is_privileged or pids or wanted.level != "basic" or is_landlock_worse)
     hidden = by_mounts if mounts else by_landlock
     exposed = _outside(wanted.hidden, hidden)
+    if wanted.shares_user and not (mounts and wanted.listing):
+        exposed.append("the files of other masters and executors of their user")
     no_network = wanted.network == "none" and pids and kernel.network
     kept = {
         "files": not exposed or wanted.has_own_uids,
@@ -119,7 +127,8 @@ def decide(wanted: Requirements, kernel: Kernel) -> Policy:
     policy = Policy(
         wanted.level, version, kernel.seccomp, hidden, mounts, in_user_namespace, pids, no_network, missing, exposed
     )
-    return policy._replace(in_tmp=sorted(path for path in wanted.needed if path.startswith("/tmp/")))
+    in_tmp = sorted(path for path in wanted.needed if path.startswith("/tmp/"))
+    return policy._replace(in_tmp=in_tmp, listing=wanted.listing, needed=wanted.needed)
 
 
 def measure(*, changes_user: bool) -> Kernel:

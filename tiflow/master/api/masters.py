@@ -6,7 +6,7 @@ from collections import Counter
 
 from tiflow import __version__
 from tiflow.base.values import normal_address
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, redact
 from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
@@ -41,7 +41,7 @@ class MasterService:
         self.upgrade = Upgrade(context.raft, context.machine, context.proposer, timer, self.ask_masters)
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
-        return self._context.config.results.store
+        return redact(self._context.config.results.store)
 
     async def raft_status(self, request: api.RaftStatus, caller: Caller) -> list[MasterInfo]:
         """Return the status of this master or of all masters, ordered by name."""

@@ -20,7 +20,7 @@ import structlog
 
 from tiflow.base.clock import Clock
 from tiflow.config.master import MasterConfig
-from tiflow.errors import NoSpace
+from tiflow.errors import NoSpace, redact
 from tiflow.master.archive import backup as backup_file
 
 RETRY_S = 60.0
@@ -101,7 +101,7 @@ class ScheduledBackups:
             try:
                 self.last_at_ms = await _in_daemon_thread(partial(self._back_up_if_due, loop, self._clock.now_ms()))
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
-                self.error = str(error) or type(error).__name__
+                self.error = redact(str(error), self._settings.to) or type(error).__name__
                 log.error("backup_failed", reason=self.error)
                 await asyncio.sleep(min(RETRY_S, every_s))
             else:
@@ -117,7 +117,7 @@ class ScheduledBackups:
             if earlier and now_ms < earlier[-1][0] + self._settings.every.ms:
                 return earlier[-1][0]
             path = destination.add(_from_loop(self._parts(), loop), cluster_id, now_ms, self._scratch)
-            log.info("backup_written", file=path)
+            log.info("backup_written", file=redact(path, self._settings.to))
             for _, old in earlier[: max(0, len(earlier) + 1 - self._settings.keep)]:
                 destination.files.rm_file(old)
             return now_ms

@@ -4,22 +4,26 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import BinaryIO
 
 import structlog
 from msgspec import Struct, json
 
+from tiflow.base.files import sync_directory
 from tiflow.config.security import AuditConfig
 from tiflow.errors import escape
-from tiflow.security.audit import TRIMMED, AuditLine, digest
+from tiflow.security.audit import RECOVERED, STOPPED, TRIMMED, AuditLine, decode_line, digest
 from tiflow.security.principal import MASTER, Principal
 
 TEXT_CHARS_MAX = 256
-TAIL_BYTES = 64 << 10  #: more than the longest line
+TAIL_BYTES = 32 << 20  #: more than a master writes between two syncs
+UNSYNCED_MAX = timedelta(seconds=15)  #: more than the time between two syncs
+SECTOR_BYTES = 512
 _NUMBER = re.compile(rb'^{"number":(\d{1,18}),', re.MULTILINE)
-_LINE_START = b'{"number":'
+_RECOVERED_METHOD = f'"method":"{RECOVERED}"'.encode()
+_END_OF_TORN_LINE = b"\0\n"  #: the zero lets the next start recognize the line, even after another power cut
 
 log = structlog.get_logger()
 
@@ -44,17 +48,24 @@ class AuditFiles:
     def __init__(self, directory: Path, master: str, config: AuditConfig) -> None:
         self._path, self._master, self._config = directory / "audit.log", master, config
         self._number, self.head = 0, ""  #: of the last line
+        self._damaged = b""  #: the lines after that one, if a power cut has damaged them and no line says so yet
         directory.mkdir(0o700, exist_ok=True)
-        for path in reversed(self._paths()):
-            if tail := _whole_tail(path):
-                self.head = self.head or digest(tail[:-1].rpartition(b"\n")[2])
-                # from an older file if this one has none: a repeated number would overwrite a rotated file
-                if numbers := _NUMBER.findall(tail):
-                    self._number = max(map(int, numbers))
-                    break
+        paths = self._paths()
+        for path in reversed(paths):
+            tail, damaged = _read_tail(path)
+            if not self.head:
+                self._damaged = damaged + self._damaged
+                self.head = digest(tail[:-1].rpartition(b"\n")[2]) if tail else ""
+            if numbers := _NUMBER.findall(tail):
+                self._number = int(numbers[-1])
+                break
+        rotated = [int(path.suffix[1:]) for path in paths if path != self._path]
+        self._number = max([self._number, *rotated])  # a repeated number would overwrite a rotated file
 
     def append(self, entries: Sequence[QueuedLine], *, syncs: bool) -> None:
         number, head, data = self._number, self.head, bytearray()
+        if self._damaged and entries:
+            entries = [self._own_line(RECOVERED, digest(self._damaged), entries[0]), *entries]
         for entry in entries:
             number += 1
             line = json.encode(self._line(entry, number, head))
@@ -66,11 +77,13 @@ class AuditFiles:
                 file.truncate(before)
                 raise OSError("the disk is full")
             self._number, self.head = number, head
+            if entries:
+                self._damaged = b""
             is_full = before + len(data) >= self._config.file_bytes_max
             with suppress(OSError):  # the lines are written, and the next call tries again
                 if syncs or is_full:
                     os.fdatasync(file.fileno())
-                if is_full:
+                if is_full and entries:
                     self._rotate(entries[-1])
 
     def open_all(self, since_ms: int) -> list[tuple[BinaryIO, int]]:
@@ -80,12 +93,16 @@ class AuditFiles:
 
     def _rotate(self, last: QueuedLine) -> None:
         self._path.rename(f"{self._path}.{self._number:012}")
+        sync_directory(self._path.parent)
         if old := self._paths()[: -self._config.file_backups]:
             oldest = str(int(old[-1].suffix[1:]) + 1)
-            own = Principal(MASTER, self._master)
-            self.append([QueuedLine(own, "", TRIMMED, "OK", oldest, "", last.at_ms, last.revision)], syncs=True)
+            self.append([self._own_line(TRIMMED, oldest, last)], syncs=True)
             for path in old:
+                sync_directory(self._path.parent)  # a power cut must keep these changes in their order
                 path.unlink()
+
+    def _own_line(self, method: str, subject: str, near: QueuedLine) -> QueuedLine:
+        return QueuedLine(Principal(MASTER, self._master), "", method, "OK", subject, "", near.at_ms, near.revision)
 
     def _paths(self) -> list[Path]:
         return [*sorted(self._path.parent.glob("audit.log." + "[0-9]" * 12)), *self._path.parent.glob("audit.log")]
@@ -106,23 +123,43 @@ def _text(text: str) -> str:
     return text if text.isprintable() else escape(text).encode(errors="replace").decode()[:TEXT_CHARS_MAX]
 
 
-def _whole_tail(path: Path) -> bytes:
-    """Return the last lines of a file, up to one that has a number.
+def _read_tail(path: Path) -> tuple[bytes, bytes]:
+    """Return the last lines of a file in two parts. The second part has the lines that a power cut has damaged.
 
-    A line that a power cut has left incomplete is removed. Any other damage stays, so that `verify` reports it."""
+    Nothing is removed. Any other damage is in the first part, so that `verify` reports it."""
     with path.open("rb") as file:
-        start = file.seek(max(0, path.stat().st_size - TAIL_BYTES))
+        offset = file.seek(max(0, path.stat().st_size - TAIL_BYTES))
         tail = file.read()
-    if not _NUMBER.search(tail):
-        start, tail = 0, path.read_bytes()
-    whole = tail.rfind(b"\n") + 1
-    if not (rest := tail[whole:]):
-        return tail
-    if rest.startswith(_LINE_START[: len(rest)]) and b"\0" not in rest:
-        with suppress(PermissionError):  # the file is append-only
-            os.truncate(path, start + whole)
-            return tail[:whole]
-    log.error("audit_log_damaged", path=str(path), offset=start + whole, bytes=len(rest))
-    with path.open("ab") as file:
-        file.write(b"\n")
-    return tail + b"\n"
+    if tail and not tail.endswith(b"\n"):
+        with path.open("ab") as file:
+            file.write(_END_OF_TORN_LINE)
+            file.flush()
+            os.fdatasync(file.fileno())
+        tail += _END_OF_TORN_LINE
+    first_zero = tail.find(b"\0", max(0, tail.rfind(_RECOVERED_METHOD)))
+    if first_zero < 0:
+        return tail, b""
+    start = tail.rfind(b"\n", 0, first_zero) + 1
+    is_power_cut = _is_power_cut(tail[start:], offset + start)
+    log.warning("audit_log_damaged", path=str(path), offset=offset + start, by_power_cut=is_power_cut)
+    if is_power_cut:
+        return tail[:start], tail[start:]
+    return tail, b""
+
+
+def _is_power_cut(damaged: bytes, offset: int) -> bool:
+    """Whether a power cut explains the end of a file from its first damaged line on, which begins at `offset`.
+
+    A disk may write later sectors before earlier ones. So intact lines can follow zeros, but only if the zeros end
+    with a sector, and the lines were not synced yet."""
+    intact, intact_end = [], 0
+    for found in re.finditer(rb"[^\n]+", damaged):
+        with suppress(ValueError):
+            intact.append(decode_line(found[0]))
+            intact_end = found.end()
+    if not intact:
+        return True
+    if intact[-1].method == STOPPED or intact[-1].time - intact[0].time > UNSYNCED_MAX:
+        return False
+    holes = re.finditer(rb"\0+", damaged[:intact_end])
+    return all((offset + hole.end()) % SECTOR_BYTES == 0 for hole in holes)

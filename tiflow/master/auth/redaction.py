@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from tiflow.errors import redact
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Call, Command, Framework, JobSpec, Python, Work
@@ -52,7 +53,7 @@ def _outline(work: Work) -> Work:
     """Copy the fields that are shown, so that a new one is hidden."""
     match work:
         case Command():
-            return Command(work.argv, cwd=work.cwd, result=work.result)
+            return Command(tuple(map(redact, work.argv)), cwd=work.cwd, result=work.result)
         case Python():
             return Python(work.function)
         case Call():

@@ -4,6 +4,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import LIMITS
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.spec.counting import array_length
+from tiflow.spec.failures import cut
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, decode_results
 
 
@@ -18,7 +19,7 @@ def task_event(event: pb.TaskEvent) -> TaskEvent:
         stop=event.stop,
         kind=event.kind,
         results=event.results,
-        error=event.error[:ERROR_CHARS_MAX],
+        error=event.error and cut(event.error[:ERROR_CHARS_MAX]),
         exit_code=event.exit_code,
         final=event.final,
         run_ms=event.run_us // (1_000 * max(1, event.stop - event.start)),

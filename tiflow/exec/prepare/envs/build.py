@@ -15,7 +15,7 @@ from typing import Never
 from msgspec import MsgspecError, msgpack
 
 from tiflow.daemon.tasks import first
-from tiflow.errors import NoSpace
+from tiflow.errors import NoSpace, redact
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.boxes.pool import Box
 from tiflow.exec.linux import task_user
@@ -128,9 +128,9 @@ class Build:
         exit_code, output = await self._run(*argv, secrets=secrets)
         if exit_code == 0:
             return output
-        reason = _reason(re.sub(r"(?<=://)[^\s/]*@", "", output)) or f"it ended with code {exit_code}"
+        reason = _reason(redact(output)) or f"it ended with code {exit_code}"
         for relay in self._relays.values():
-            reason = reason.replace(f"http://{relay.address}", relay.origin)
+            reason = re.sub(rf"http://(\*+@)?{re.escape(relay.address)}", relay.origin, reason)
         reason = re.sub(rf"(file://)?{re.escape(self._box.work_dir)}/({TREE})?", ".", reason)
         is_temporary = exit_code < 0 or _TEMPORARY.search(output)
         kind = NoSpace if _FULL.search(output) else OSError if is_temporary else CannotRun

@@ -1,0 +1,51 @@
+"""A viewer finds no login and no signature of any URL that the cluster uses."""
+
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow.rpc import api
+
+SECRET = "S3CRET"
+LOGIN = f"ci:{SECRET}%40x@127.0.0.1:1"
+
+
+@pytest.mark.tier(2)
+def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
+    # this store keeps its files in the memory of the process, and takes the login for a part of the path
+    store = {"results": {"store": f"memory://ci:{SECRET}@store/results"}}
+    master = store | {"backup": {"to": f"memory://{LOGIN}/backups"}}
+    executor = store | {"packages": {"index-url": f"http://{LOGIN}/simple"}, "pass-env": ["PATH"]}
+    with Cluster(
+        masters=1,
+        executors=1,
+        data_dir=tmp_path,
+        master_config=master,
+        executor_config=executor,
+        metadata_url=f"mysql+pymysql://{LOGIN}/db?passwd={SECRET}",
+        env={"UV_HTTP_RETRIES": "0"},
+    ) as cluster:
+        admin, once = cluster.client(), tiflow.RetryPolicy(1)
+        viewer = cluster.client(token=admin.tokens.create("guest", "viewer"))
+        wheel = "private-1.0-py3-none-any.whl"
+        packages = f"private @ http://{LOGIN}/{wheel}", f"private @ http://127.0.0.1:1/{wheel}?sig={SECRET}", "other"
+        hook = {"url": f"http://{LOGIN}/?token={SECRET}", "attempts": 1}
+        for package in packages:
+            admin.run_command(["true", package], env=[package], retry=once, on_failure=hook).wait(timeout_s=120)
+        large = admin.run_python("builtins:bytes", [1_000], retry=once)
+        assert large.wait(timeout_s=60).state == "Finished"
+        eventually(lambda: sum(job.state == "Failed" for job in viewer.list()) == 2 * len(packages))
+
+        seen = [viewer.overview(), list(viewer.cluster_events()), viewer._masters.call(api.GetResultStore())]
+        seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("cluster", "status").stdout]
+        for job in viewer.list():
+            seen += [viewer.get(job.id), viewer.spec(job.id), viewer.errors(job.id), viewer.tasks(job.id)]
+            seen.append(viewer.failures(job.id))
+            with suppress(tiflow.NotFound):  # it has no output
+                seen.append(list(viewer.job(job.id).logs()))
+
+    assert "127.0.0.1:1" in str(seen)
+    assert not [one for one in seen if SECRET in str(one)]

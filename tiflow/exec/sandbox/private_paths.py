@@ -1,0 +1,140 @@
+"""The list of the data directories, keys and settings of all masters and executors of a user, which tasks of that
+user must not read. Masters and the command line use this module, too.
+
+The list is a directory of symbolic links in the user's tiflow settings. It outlasts its processes, as their data
+does. A path is covered in the mount namespace of a task in one of two ways:
+
+- A new task first covers the user's tiflow settings, which marks its namespace, and then all paths in the list.
+- A process first adds its paths to the list, and then covers them in all marked namespaces. Only then does it write
+  credentials.
+
+In whichever order the two run, at least one of them sees the other.
+"""
+
+import fcntl
+import hashlib
+import os
+import socket
+import sys
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path, PurePath
+
+import tiflow
+from tiflow.exec.sandbox import namespaces
+from tiflow.security.files import config_dir
+
+COVER_ATTEMPTS = 3
+
+
+def directory() -> str:
+    return f"{os.path.realpath(config_dir())}/private-paths"
+
+
+def needed_by_tasks(home: str) -> tuple[str, ...]:
+    """Return the directories without which no task works. A path that contains one of them cannot be hidden."""
+    needed = (sys.prefix, sys.base_prefix, os.path.dirname(tiflow.__file__), "/tmp", "/var/tmp", "/etc", "/usr", home)
+    return tuple(dict.fromkeys(os.path.realpath(path) for path in needed if path))
+
+
+def contains_any(path: str, others: Iterable[str]) -> bool:
+    return any(f"{other}/".startswith(f"{path.rstrip('/')}/") for other in others)
+
+
+def add(paths: Iterable[str]) -> list[str]:
+    """Add paths to the list, and hide them from the tasks that already run. Empty paths are ignored.
+
+    Returns:
+        The paths that some tasks can still read.
+
+    Raises:
+        OSError: The list cannot be written.
+    """
+    real = [os.path.realpath(path) for path in paths if path]
+    _write(real)
+    boxes_and_needed = [*filter(os.path.isdir, set(listed()) - set(real)), *needed_by_tasks(os.path.expanduser("~"))]
+    exposed = [path for path in real if contains_any(path, boxes_and_needed)]
+    hidden = [path for path in real if path not in exposed]
+    for pid in _marked_namespaces():
+        if not _cover_in(pid, hidden) and os.path.exists(f"/proc/{pid}/root"):
+            return real
+    return exposed
+
+
+def listed() -> list[str]:
+    fd = os.open(directory(), os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        return read(fd)
+    finally:
+        os.close(fd)
+
+
+def read(fd: int) -> list[str]:
+    """Return the paths in the list, whose directory is open as `fd`."""
+    paths = []
+    for name in os.listdir(fd):
+        with suppress(OSError):  # removed meanwhile
+            paths.append(os.readlink(name, dir_fd=fd))
+    return paths
+
+
+def cover(paths: Collection[str], shown: Collection[str] = (), public: str = "") -> None:
+    """Cover those of the paths that this process can still see. See `namespaces.hide`. Raises OSError."""
+    for attempts_left in reversed(range(COVER_ATTEMPTS)):
+        visible = {path for path in paths if namespaces.is_visible(path)}
+        outermost = [path for path in visible if visible.isdisjoint(map(str, PurePath(path).parents))]
+        try:
+            if outermost:
+                shows = any(contains_any(path, shown) for path in outermost)
+                namespaces.hide(outermost, shown if shows else (), public if shows else "")
+            return
+        except FileNotFoundError:  # its owner has just removed a path
+            if not attempts_left:
+                raise
+
+
+def _write(paths: Iterable[str]) -> None:
+    """Add paths, and remove those that no longer exist."""
+    top, host = Path(directory()), socket.gethostname()  # several machines may share a home directory
+    top.parent.mkdir(0o700, parents=True, exist_ok=True)
+    top.mkdir(0o700, exist_ok=True)
+    fd = os.open(top, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with suppress(OSError):  # NFS does not lock directories
+            fcntl.flock(fd, fcntl.LOCK_EX)
+        for link in top.glob(f"{host}@*"):
+            if not os.path.exists(link):
+                link.unlink(missing_ok=True)
+        for path in paths:
+            with suppress(FileExistsError):
+                (top / f"{host}@{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}").symlink_to(path)
+    finally:
+        os.close(fd)
+
+
+def _marked_namespaces() -> Iterable[str]:
+    """Return the pid of one process in each mount namespace of a task."""
+    marker, own = os.path.realpath(config_dir()), os.readlink("/proc/self/ns/mnt")
+    pids = {}
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError):  # it has ended, or belongs to another user
+            namespace = os.readlink(f"/proc/{pid}/ns/mnt")
+            if namespace != own and namespace not in pids and namespaces.is_cover(f"/proc/{pid}/root{marker}"):
+                pids[namespace] = pid
+    return pids.values()
+
+
+def _cover_in(pid: str, paths: Collection[str]) -> bool:
+    """Cover paths in the mount namespace of another process. Return whether that has worked."""
+    child = os.fork()
+    if child == 0:
+        try:
+            marker = os.path.realpath(config_dir())
+            has_own_users = os.readlink(f"/proc/{pid}/ns/user") != os.readlink("/proc/self/ns/user")
+            namespaces.join(namespaces.descriptors(with_user=has_own_users, pid=pid))
+            if namespaces.is_cover(marker):  # the pid may have been reused
+                cover(paths)
+            os._exit(0)
+        finally:
+            os._exit(1)
+    return os.waitpid(child, 0)[1] == 0
