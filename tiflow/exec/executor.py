@@ -106,7 +106,6 @@ class Executor:
 
     async def run(self) -> None:
         context = self._context
-        await self._blobs.store.open()
         context.guardian.attach(self._runner.handle_event, self._restart_without_guardian)
         await context.guardian.pids()  # on a busy machine, one that is still starting would be killed as unresponsive
         self._set_up_loop()
@@ -148,7 +147,7 @@ class Executor:
         message_bytes_max = BODY_BYTES_MAX + (1 << 20)  # the largest message is a request to a member, with headers
         server = grpc.aio.server(options=[*SERVER_OPTIONS, ("grpc.max_receive_message_length", message_bytes_max)])
         guarded = GuardedServer(server, self._gate.admit)
-        service = Server(self._context, self._runner.members, tls, self._startup.cgroup_mode)
+        service = Server(self._context, self._runner.members, self._blobs.store, tls, self._startup.cgroup_mode)
         add_ExecutorServicer_to_server(service, guarded)
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
         if not add_port(server, config.addr, tls):
@@ -181,8 +180,10 @@ class Executor:
         context.tasks.spawn(expiry.warn(self._startup.tls))
         context.tasks.spawn(self._blobs.holder.run())
         context.tasks.spawn(self._runner.preparer.task_files.run())
+        if self._startup.tls is not None:
+            context.tasks.spawn(context.boxes.keep_ca_published())
         if enrollment is not None:
-            context.tasks.spawn(enrollment.renew(lambda: context.masters.addresses, lambda: self._session.is_open))
+            context.tasks.spawn(enrollment.renew(context, lambda: self._session.is_open))
 
     async def _run_session(self) -> None:
         """Run the tasks that the leader assigns until a signal arrives, and then drain."""
@@ -251,7 +252,6 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     if credentials is None and not config.security.insecure:
         credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
-    ca_path = startup.tls.ca_path if startup.tls else ""
     return ExecutorContext(
         config=config,
         uid=startup.uid,
@@ -259,7 +259,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         credentials=credentials,
         agent=Agent(startup.slots),
         guardian=startup.guardian,
-        boxes=Boxes(data_dir, key, ca_path, sandbox.policy, sandbox.uids, config.env),
+        boxes=Boxes(data_dir, key, startup.tls, sandbox.policy, sandbox.uids, config.env),
         journal=Journal(f"{data_dir}/journal"),
         ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
         channels=channels,

@@ -28,6 +28,7 @@ AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
 FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
 RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certificate; see `prove_renewal`
+PROJECT = "tiflow-project"  #: see `Caller.project`
 STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
 USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 UPLOADS_MAX = 32
@@ -63,9 +64,13 @@ class Connections:
         (certificate,) = shown["x509_pem_cert"]
         if certificate == guest.CERTIFICATE:
             return None
-        return self.by_proof(b"".join((certificate, *shown.get("x509_pem_cert_chain", ()))))
+        return self.by_proof(b"".join((certificate, *shown.get("x509_pem_cert_chain", ()))), self._stamp())
 
-    def _by_proof(self, proof: Any) -> Principal | None:
+    def _stamp(self) -> object:
+        return self._credentials and self._credentials.stamp()
+
+    def _by_proof(self, proof: Any, stamp: object = None) -> Principal | None:
+        """`stamp` only keys the cache, because a connection can outlive the trust in the CA of its certificate."""
         if isinstance(self._credentials, LocalKey):
             return self._credentials.identify(proof, self._ports)
         principal = self._credentials.identify(proof) if self._credentials else None

@@ -362,10 +362,12 @@ class History(_message.Message):
     def __init__(self, id: _Optional[str] = ..., after: _Optional[int] = ...) -> None: ...
 
 class Access(_message.Message):
-    __slots__ = ("revoked_revision",)
+    __slots__ = ("revoked_revision", "authorities")
     REVOKED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    AUTHORITIES_FIELD_NUMBER: _ClassVar[int]
     revoked_revision: int
-    def __init__(self, revoked_revision: _Optional[int] = ...) -> None: ...
+    authorities: bytes
+    def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project", "failures", "job_key")
@@ -444,12 +446,14 @@ class Blocked(_message.Message):
     def __init__(self, term: _Optional[int] = ..., tasks: _Optional[_Iterable[_Union[BlockedTask, _Mapping]]] = ...) -> None: ...
 
 class BlockedTask(_message.Message):
-    __slots__ = ("placement", "index")
+    __slots__ = ("placement", "index", "stalled")
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
+    STALLED_FIELD_NUMBER: _ClassVar[int]
     placement: int
     index: int
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+    stalled: bool
+    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., stalled: bool = ...) -> None: ...
 
 class RevokedTasks(_message.Message):
     __slots__ = ("placement", "ranges")

@@ -29,7 +29,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
-from tiflow.rpc.server import AUTHORIZATION, RENEWS, STALE, USER, own_name
+from tiflow.rpc.server import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
@@ -57,6 +57,7 @@ class MasterChannel:
         token: See `ClientToken`. A client with a certificate uses only a token that is given here.
         token_file: The file with the token of `context`.
         context: Name of the context that has these settings, if any.
+        project: See `Caller.project`.
         anonymous: Whether to send no token, not even one that is saved or in the environment.
         renewal: The proof with which an anonymous executor renews its certificate.
     """
@@ -71,6 +72,7 @@ class MasterChannel:
         token: str = "",
         token_file: str = "",
         context: str = "",
+        project: str = "",
         anonymous: bool = False,
         renewal: bytes = b"",
     ) -> None:
@@ -80,6 +82,7 @@ class MasterChannel:
         self.given_tls = self._tls = tls  #: without the CA that a token names
         has_certificate = tls is not None and tls.cert_path
         self.context = context
+        self.project = project
         uses_token = token or token_file or not (has_certificate or anonymous)
         self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
         self._fingerprint = self._token.authority() if self._token and tls is None else ""
@@ -89,6 +92,8 @@ class MasterChannel:
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[tuple[object, ...], Any] = {}  #: by the arguments of `channel`
+        self._stamp = 0  #: of the certificates with which `_channels` were opened
+        self._replaced: list[Any] = []  #: the channels of the previous certificates, which may still have calls
         self.times_closed = 0  #: lets a caller see that `close` has ended its call
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self.stale_address = ""  #: of a master that may answer reads from its own copy
@@ -104,11 +109,16 @@ class MasterChannel:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
         token = self._token and (self.uses_tls or is_local_address(address)) and self._token.get(address)
         proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._without_token
-        return (*proof, (STALE, "1")) if address == self.stale_address else proof
+        metadata: list[tuple[str, str | bytes]] = list(proof)
+        if self.project:
+            metadata.append((PROJECT, self.project))
+        if address == self.stale_address:
+            metadata.append((STALE, "1"))
+        return tuple(metadata)
 
     def only(self, address: str, timeout_s: float) -> "MasterChannel":
         """Return a new channel to one master, with the same credentials."""
-        channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context)
+        channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context, project=self.project)
         if self.trusts(address):  # otherwise it has at most the token that is saved for this address
             channel._token = self._token
         return channel
@@ -232,11 +242,16 @@ class MasterChannel:
 
     @property
     def tls(self) -> Tls | None:
-        """The certificates for TLS. The first use may fetch the CA, and raise Unavailable or Unauthenticated."""
+        """The certificates for TLS. The CA that the token names is fetched at the first use, and again when the file
+        of the token names another CA. That can raise Unavailable or Unauthenticated."""
+        if not (self._token and self._fingerprint):
+            return self._tls
+        named = self._token.authority() or self._fingerprint
         deadline = time.monotonic() + self.refused_s
-        while self._tls is None and self._fingerprint:
+        while self._tls is None or named != self._fingerprint:
             try:
-                self._tls = trust_by_fingerprint(self.addresses, self._fingerprint)
+                self._tls = trust_by_fingerprint(self.addresses, named)
+                self._fingerprint = named
             except Unavailable as error:
                 if time.monotonic() >= deadline:
                     raise Unavailable(f"{error}; is the cluster up? check these addresses") from None
@@ -245,7 +260,8 @@ class MasterChannel:
 
     def close(self) -> None:
         with self._lock:
-            channels, self._channels = list(self._channels.values()), {}
+            channels = [*self._channels.values(), *self._replaced]
+            self._channels, self._replaced = {}, []
             self.times_closed += 1
         for channel in channels:
             channel.close()
@@ -263,8 +279,12 @@ class MasterChannel:
 
         `changes` are the gRPC options that differ from the defaults."""
         tls = self.tls  # not under the lock, which `close` needs
+        stamp = tls.stamp() if tls else 0
         key = address, changes, to_master
         with self._lock:
+            if stamp != self._stamp:  # a channel keeps the certificates with which it was opened
+                self._replaced = list(self._channels.values())
+                self._channels, self._stamp = {}, stamp
             if key not in self._channels:
                 self._channels[key] = self.open_channel(address, tls, channel_options(changes), to_master=to_master)
             return self._channels[key]

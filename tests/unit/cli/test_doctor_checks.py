@@ -45,6 +45,8 @@ def host(**fields: object) -> dict[str, object]:
         ({}, ""),
         (host(disk_free_bytes=GIB // 2), "warn disk e1"),
         (host(disk_free_bytes=0, disk_reserve_bytes=1), "fail disk e1"),
+        (host(set_aside=("1a2b",)), "warn set-aside e1"),
+        (host(set_aside=("x /",)), ""),
         (host(files_open=900), "warn open-files e1"),
         (host(cgroups="it belongs to systemd; delegate it"), "warn cgroups e1"),
         (host(certificate_end_ms=NOW_MS + 9, certificate_is_due=True), "warn certificate e1"),
@@ -140,7 +142,7 @@ def test_arguments_and_labels_are_masked():
 def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
     executors = {f"e{n:03}": SimpleNamespace(uid=f"e{n:03}") for n in range(250)}
     state, asked = SimpleNamespace(names={name: name for name in executors}, executors=executors), []
-    service = HostService(context_of(lone_replica(SimpleNamespace(state=state))))
+    service = HostService(context_of(lone_replica(SimpleNamespace(state=state))), None)
 
     async def answer(executor) -> HostInfo:
         asked.append(executor.uid)

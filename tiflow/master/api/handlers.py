@@ -56,8 +56,8 @@ class Services:
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context)
         self.executors = ExecutorService(context, activity)
-        self.masters = MasterService(context, storage, holder.store, upgrade_timer)
-        self.hosts = HostService(context)
+        self.masters = MasterService(context, storage, holder, upgrade_timer)
+        self.hosts = HostService(context, holder.store)
         self.overview = OverviewService(context, self.jobs, activity, storage, open_join)
         self.status = StatusService(context, self.overview, self.masters)
         self.events = EventLog(context.machine, context.raft)
@@ -168,6 +168,7 @@ class Services:
             api.PutSecret: self.secrets.put_secret,
             api.ListSecrets: self.secrets.list_secrets,
             api.DeleteSecret: self.secrets.delete_secret,
+            api.RotateSecretKey: self.secrets.rotate_secret_key,
             api.WriteSecretKey: self.secrets.write_secret_key,
             api.ReadSecretKey: self.secrets.read_secret_key,
             api.GetAuthority: self.joining.get_authority,

@@ -21,6 +21,7 @@ from tiflow.sched.apply.access import (
     delete_secret,
     open_joining,
     put_secret,
+    reseal_secrets,
     revoke_certificates,
     revoke_token,
     use_token,
@@ -58,7 +59,7 @@ from tiflow.sched.apply.schedules import (
     trigger_schedule,
 )
 from tiflow.sched.apply.settle import settle
-from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job
+from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
 from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
 from tiflow.sched.apply.unarchive import unarchive_job
 from tiflow.sched.state.commands import (
@@ -97,6 +98,7 @@ from tiflow.sched.state.commands import (
     RegisterExecutor,
     ReleaseFiles,
     RerunLost,
+    ResealSecrets,
     RestoreJob,
     ResumeJob,
     RetryTasks,
@@ -118,6 +120,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
     UseToken,
+    WakeJobs,
     WriteCheckpoints,
     decode_entry,
 )
@@ -216,6 +219,7 @@ def _check_known(format: int) -> None:
 
 def _set_format(draft: Draft, command: SetFormat) -> None:
     draft.format = max(draft.format, command.format)
+    draft.origin = draft.origin or command.origin
 
 
 def _set_limits(draft: Draft, command: SetLimits) -> None:
@@ -226,7 +230,8 @@ def _mark_state(draft: Draft, _command: MarkState) -> None:
     mark = Mark(draft.state.revision, draft.state.digest)
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
     if draft.histories and not (newest := draft.histories[-1]).id:
-        draft.histories = (*draft.histories[:-1], replace(newest, id=f"{draft.state.wall_ms:x}"))
+        newest = replace(newest, id=f"{draft.state.wall_ms:x}", first_placement=draft.next_placement)
+        draft.histories = (*draft.histories[:-1], newest)
 
 
 def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
@@ -294,6 +299,7 @@ HANDLERS: dict[type, Handler] = {
     AdmitExecutor: admit_executor,
     PutSecret: put_secret,
     DeleteSecret: delete_secret,
+    ResealSecrets: reseal_secrets,
     SetLimits: _set_limits,
     MarkState: _mark_state,
     AddGroup: add_group,
@@ -317,4 +323,5 @@ HANDLERS: dict[type, Handler] = {
     SuspendJob: suspend_job,
     SendSignal: send_signal,
     EndTimers: end_timers,
+    WakeJobs: wake_jobs,
 }

@@ -10,15 +10,19 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
-from tiflow.sched.apply.jobs import close_job, find_job, start_job
+from tiflow.sched.apply.jobs import close_job, find_job, resume_job, start_job
 from tiflow.sched.apply.pools import drop_groups, insert_group
+from tiflow.sched.apply.step_retry import continue_with_children
 from tiflow.sched.apply.tasks import backoff_ms
-from tiflow.sched.state.commands import EndTimers, RecordSteps, SendSignal, SuspendJob
+from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
+from tiflow.sched.state.quota import Level, check_quota
+from tiflow.sched.state.step_table import RECORD_BYTES, size_of
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import MASTER_GROUP, GroupSpec, decode_results
-from tiflow.spec.steps import ANY, END, SIGNAL, TIMED_OUT, Outcome, Step, StepSpec
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, decode_results
+from tiflow.spec.steps import ANY, SIGNAL, TIMED_OUT, Need, Outcome, Step, StepSpec
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -34,6 +38,15 @@ def record_steps(draft: Draft, command: RecordSteps) -> None:
             end_step(draft, job.uid, number, command.outcome, placement.attempt)
     elif command.begin and not any(draft.step(job.uid, spec.number) for spec in command.begin):
         _begin(draft, job, placement, command)
+    if draft.job_steps:  # a repeated request changes nothing, and is never refused
+        check_quota(draft.state, job.spec.project, Need(_growth(draft)), Level.DONE)
+
+
+def _growth(draft: Draft) -> int:
+    """Return how many bytes the steps of the draft add."""
+    new = {key: step for key, step in draft.job_steps.items() if step is not None}
+    old = (draft.state.steps.of(uid).steps.get(number) for uid, number in new)
+    return sum(map(size_of, new.values())) - sum(map(size_of, filter(None, old)))
 
 
 def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -> None:
@@ -47,10 +60,7 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
     elif command.group is not None:
         _begin_tasks(draft, job, command, command.group, placement.attempt)
     elif command.child is not None:
-        spec = replace(command.child, project=job.spec.project)
-        child = start_job(draft, spec, command.spec_bytes, f"{uid}/{draft.state.revision}", draft.state.now_ms)
-        draft.jobs[child.id] = replace(draft.jobs[child.id], parent=(uid, first.number))
-        _add(draft, uid, first, 1, child_uid=child.uid, child_id=child.id)
+        _begin_child(draft, job, first, replace(command.child, project=job.spec.project), command.spec_bytes)
     else:
         _add(draft, uid, first, placement.attempt)
         signals = draft.state.steps.of(uid).signals.values() if first.kind == SIGNAL else ()
@@ -60,6 +70,34 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
             _time_out(draft, uid, first.number)
     if placement.failures or placement.lost_on:  # a job that makes progress may survive any number of faults
         draft.placements[placement.id] = replace(placement, failures=0, lost_on=())
+
+
+def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_bytes: int) -> None:
+    """Start a child, or adopt the job that has its key. That job exists if the parent has begun again without its
+    steps: after a rebuild from the metadata database, or because it had expired when its own parent was retried.
+    The arguments may differ this time. A job that has run with other arguments would return a wrong result, so it
+    counts as another job with the same id."""
+    state, key = draft.state, derive_key(parent.key, step.path)
+    token = f"{parent.uid}/{state.revision}"
+    child = state.jobs.get(spec.id)
+    if child is None or child.key != key or (child.started_at_ms and not _has_same_arguments(child.spec, spec)):
+        child = start_job(draft, spec, spec_bytes, token, state.now_ms, key, Level.ADDED)
+    elif child.restore_note:
+        resume_job(draft, ResumeJob(child.id, child.uid))
+    if child.ended_at_ms and not child.done:
+        continue_with_children(draft, child, token)
+    child = replace(draft.jobs.get(child.id, child), parent=(parent.uid, step.number))
+    if not child.started_at_ms:
+        master = replace(child.spec.groups[0], items=spec.groups[0].items, attachments=spec.groups[0].attachments)
+        child = replace(child, spec=replace(child.spec, groups=(master,)), spec_bytes=spec_bytes)
+    draft.jobs[child.id] = child
+    _add(draft, parent.uid, step, 1, child_uid=child.uid, child_id=child.id)
+    if child.ended_at_ms:
+        end_in_parent(draft, child)
+
+
+def _has_same_arguments(one: JobSpec, other: JobSpec) -> bool:
+    return one.groups[0].items == other.groups[0].items
 
 
 def _add(draft: Draft, uid: int, spec: StepSpec, attempt: int, **fields: int | str) -> Step:
@@ -72,7 +110,8 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
     state, key = draft.state, (job.uid, spec.name)
     if key in state.groups:
         raise FailedPrecondition(f"group {spec.name} of job {job.id} already exists")
-    insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes)
+    level = Level.DONE if command.has_failed else Level.ADDED  # a replay would repeat the attempt that has failed
+    insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes, level)
     attempt = 1 + (master_attempt if command.has_failed else job.removed_attempt)
     numbers = tuple(one.number for one in command.begin)
     draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=attempt - 1, steps=numbers)
@@ -130,7 +169,18 @@ def end_step(draft: Draft, uid: int, number: int, outcome: Outcome, attempt: int
     _release(draft, uid, [one for one in waiting if one and one.needed == number])
     master = _master(draft, uid)
     if master.awaits in (ANY, number):
-        draft.groups[uid, MASTER_GROUP] = replace(master, held=False, awaits=0)
+        _wake(draft, master)
+
+
+def wake_jobs(draft: Draft, command: WakeJobs) -> None:
+    for uid in command.uids:
+        master = draft.group((uid, MASTER_GROUP))
+        if master is not None and master.need is not None:
+            _wake(draft, master)
+
+
+def _wake(draft: Draft, master: Group) -> None:
+    draft.groups[master.uid, MASTER_GROUP] = replace(master, held=False, awaits=0, need=None)
 
 
 def _master(draft: Draft, uid: int) -> Group:
@@ -146,8 +196,6 @@ def _excess(state: Tables, job: Job) -> str:
         return f"it has {limits.job_steps_max} steps, which is the limit; let other jobs do parts of the work"
     if steps.size_bytes >= limits.job_step_bytes_max:
         return f"its steps have {limits.job_step_bytes_max} bytes, which is the limit; return less from them"
-    if state.spec_bytes >= 2 * limits.specs_bytes_max:
-        return "the masters have no room for more steps; delete jobs that have ended, then retry this one"
     return ""
 
 
@@ -159,7 +207,7 @@ def suspend_job(draft: Draft, command: SuspendJob) -> bool:
     if has_ended(draft.state, placement.uid, command.awaits, command.after):
         return False
     master = _master(draft, placement.uid)
-    draft.groups[placement.uid, MASTER_GROUP] = replace(master, held=True, awaits=command.awaits)
+    draft.groups[placement.uid, MASTER_GROUP] = replace(master, held=True, awaits=command.awaits, need=command.need)
     return True
 
 
@@ -185,8 +233,7 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
             f"job {job.id} can get at most {limits.job_signals_max} signals, and none once its steps and signals "
             f"have {limits.job_step_bytes_max // 2} bytes; start another job"
         )
-    if state.spec_bytes >= limits.specs_bytes_max:
-        raise ResourceExhausted("the masters have no room for more signals; delete jobs that have ended")
+    check_quota(state, job.spec.project, Need(RECORD_BYTES + len(command.data)), Level.RUNNING)
     signal = draft.signals[job.uid, command.token] = Signal(command.token, command.name, command.data)
     for step in steps.open_steps():
         if (step.spec.kind, step.spec.name) == (SIGNAL, command.name):
@@ -241,17 +288,9 @@ def end_in_parent(draft: Draft, job: Job) -> None:
     parent, step = draft.job(uid), draft.step(uid, number)
     if parent is None or step is None or step.child_uid != job.uid:
         return
-    last = end_of(draft.state, job.uid)
+    last = draft.state.steps.of(job.uid).end
     if last is not None and last.outcome is not None and not (job.cancel_requested and last.outcome.error):
         end_step(draft, uid, number, last.outcome)
     elif not parent.closed:  # else a retry of the parent continues it
         error = f"job {job.id} has failed: {job.failure}" if job.failure else f"job {job.id} was canceled"
         end_step(draft, uid, number, Outcome.of_error(error))
-
-
-def end_of(state: Tables, uid: int) -> Step | None:
-    """Return the step END of a job. Only timers end after it."""
-    for step in reversed(state.steps.of(uid).steps.values()):
-        if step.spec.kind == END:
-            return step
-    return None

@@ -21,6 +21,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
+from tiflow.spec.steps import Need
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -81,9 +82,9 @@ JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
         {JobState.CREATED, JobState.RUNNING, JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
     ),
     JobState.CANCELING: frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED}),
-    # a job that has ended runs again when it is retried, or when a result was lost with its executor
+    # a job that has ended changes only when a user retries it
     JobState.CANCELED: frozenset({JobState.CREATED, JobState.RUNNING}),
-    JobState.FINISHED: frozenset({JobState.CREATED, JobState.RUNNING, JobState.FAILED}),
+    JobState.FINISHED: frozenset({JobState.CREATED, JobState.RUNNING}),
     JobState.FAILED: frozenset({JobState.CREATED, JobState.RUNNING}),
 }
 #: Allowed state changes of a task.
@@ -148,13 +149,15 @@ class Job(Record, frozen=True):
     #: placements of the job master with a lower id were made before the newest UpdateJob
     outdated_below: int = 0
     #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
-    #: repeat: they fence messages, checkpoints and writes to other systems
+    #: repeat: they fence messages and checkpoints
     removed_attempt: int = 0
     unarchived: bool = False  #: whether the archive has an older version
     expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
     restore_note: str = ""  #: why the restore from the metadata database has paused the job; "": it has not
     follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
     parent: tuple[int, int] | None = None  #: uid of the durable job and its step that this is
+    key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
+    failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
 
     @property
     def takes_groups(self) -> bool:
@@ -196,6 +199,7 @@ class Group(Record, frozen=True):
     #: in a durable job: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
     steps: tuple[int, ...] = ()
     awaits: int = 0  #: the step for which the job master of a durable job is held, or ANY
+    need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
 
     @property
     def waiting(self) -> int:
@@ -246,7 +250,7 @@ class Placement(Record, frozen=True):
     Invariants: `started` is a subset of `left`, and `left` is not empty.
     """
 
-    id: int
+    id: int  #: also the fencing token of its tasks, see `tiflow.spec.keys`
     uid: int  #: uid of the job
     job_id: str
     group: str
@@ -262,6 +266,7 @@ class Placement(Record, frozen=True):
     placed_at_ms: Millis = 0
     revoked: int = 0  #: bit set, a subset of `left`: tasks that are being canceled (CancelTasks)
     blocked: int = 0  #: bit set, a subset of `left`: tasks that wait for other jobs and hold no slot (BlockTasks)
+    stalled: bool = False  #: whether the blocked tasks wait for room for their values instead
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""
@@ -302,8 +307,8 @@ class Project(Record, frozen=True):
     jobs_max: int = 0  #: jobs that have not ended; a submission beyond it is rejected
     weight: int = 1  #: share of the slots, relative to other projects
     mod_revision: int = 0
-    #: needed blobs, without copies; the leader enforces it. 0: `data.quota` of the masters
-    data_bytes_max: int = 0
+    data_bytes_max: int = 0  #: needed blobs without copies, and files of checkpoints; 0: `data.quota` of the masters
+    memory_bytes_max: int = 0  #: its records in the state; 0: see `quota.memory_quota`
 
 
 class ArchivedJob(Record, frozen=True):
@@ -398,6 +403,7 @@ class AccessToken(Record, frozen=True):
     revoked_at_ms: Millis = 0
     used_by: bytes = b""  #: digest of the key of the executor that has joined with it
     is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+    authority: str = ""  #: fingerprint of the CA, with which the text of the token ends; "": none, or unknown
 
 
 class Secret(Record, frozen=True):
@@ -444,6 +450,7 @@ class Access(Record, frozen=True):
     revoked_revision: int = 0  #: of the last command that took rights away
     secrets: dict[str, Secret] = {}  #: by name
     open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
+    retired_keys: tuple[str, ...] = ()  #: ids of keys that no secret may use again; each master deletes them
 
     def token(self, id: str) -> AccessToken | None:
         return next((one for one in self.tokens if one.id == id), None)
@@ -513,6 +520,8 @@ class PackedRows(Record, frozen=True):
     data: bytes  #: msgpack of the rows
     failed: int = 0  #: number of failed rows. With 0, those in `data` were deleted
     failed_groups: tuple[str, ...] = ()  #: those of `groups` that have no other rows here
+    size_bytes: int = 0  #: see `result_table.size_of`
+    failed_bytes: int = 0  #: the same for the failed rows
 
 
 class Progress(Record, frozen=True):
@@ -647,6 +656,7 @@ class History(Record, frozen=True):
     id: str  #: "" until the next `MarkState`: two restores of one backup must differ, but not their masters
     after: int = 0  #: its jobs have greater uids than this
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
+    first_placement: int = 0  #: placements with lower ids were made before the restore
 
 
 class Submission(Record, frozen=True):
