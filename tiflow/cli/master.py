@@ -88,4 +88,7 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
         from tiflow.exec.boxes.confinement import hide_from_tasks
         from tiflow.master.main import run
 
-    return run(settings, lambda paths: hide_from_tasks([*paths, config or ""]), restore=restore_from_metadata)
+    def hide(paths: list[str]) -> None:
+        hide_from_tasks([*paths, config or ""])
+
+    return run(settings, hide_from_tasks=hide, restore=restore_from_metadata)

@@ -65,7 +65,7 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-def run(config: MasterConfig, hide_from_tasks: Callable[[list[str]], object], *, restore: bool = False) -> int:
+def run(config: MasterConfig, *, hide_from_tasks: Callable[[list[str]], object], restore: bool = False) -> int:
     """Run a master until SIGTERM or SIGINT, and return the exit code. With `restore` a new cluster takes over the
     jobs in the metadata database. `hide_from_tasks` gets the paths that no task on this machine may read.
 

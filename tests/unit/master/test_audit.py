@@ -5,7 +5,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -54,6 +54,7 @@ def test_any_removal_change_or_insertion_is_found(rotated: tuple[list[bytes], st
     at = data.draw(st.integers(0, len(lines) - 1))
     edits = ([], [lines[at]] * 2, [lines[at].replace(b'"OK"', b'"NO"')], [b"?"])
     lines[at : at + data.draw(st.integers(1, len(lines)))] = data.draw(st.sampled_from(edits))
+    assume(lines != rotated[0])  # a damaged line has no outcome that could be changed
 
     assert check_chain("m1", lines, head).problems
 

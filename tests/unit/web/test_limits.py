@@ -8,9 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import MASK, InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.masking import MASK
 from tiflow.spec.views import JobInfo, JobPage
 from tiflow.web import bulk, jobs, results
 from tiflow.web.downloads import read_executor

@@ -13,12 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from tiflow.client.doctor.facts import Facts, ask, at_once
-from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError
+from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowError
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
 from tiflow.spec.diagnosis import Finding, HostInfo
-from tiflow.spec.masking import MASK, masked, masked_text
+from tiflow.spec.masking import masked, masked_text
 from tiflow.spec.overview import Overview
 from tiflow.spec.views import JobPage
 
