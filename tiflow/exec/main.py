@@ -69,10 +69,10 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
     user, uids = confinement.task_user_of(config)
     data_dir = prepare(config.data_dir, private=user is None)
     config.security.check_owners()
-    if is_temporary(data_dir):
-        log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
+        if is_temporary(data_dir):
+            log.warning("data_dir_is_temporary", data_dir=data_dir, reason=TEMPORARY_WARNING)
         sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
         settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
         # with the location: a copy of the data directory must not clear the cgroup of the original

@@ -98,6 +98,8 @@ async def _serve(config: MasterConfig, *, restore: bool) -> int:
     _check_settings(master.context)
     async with contextlib.AsyncExitStack() as stack:
         await master.start(stack)
+        if is_temporary(config.data_dir):
+            log.warning("data_dir_is_temporary", data_dir=config.data_dir, reason=TEMPORARY_WARNING)
         await stopping.wait()
         log.info("master_stopping")
     return 0
@@ -145,7 +147,7 @@ class _Master:
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
         self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
         raft.on_applied(self._join_history)
-        storage = StorageService(replica, copy, directory, restore=restore)
+        storage = StorageService(context, copy, directory, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
         self._feed = Feed(machine, context.archived, self._feed_status)
@@ -260,8 +262,6 @@ def _check_settings(context: Context) -> None:
         log.warning("results_not_shared", reason=reason)
     if alone := alone_warning([member.address for member in context.replica.members]):
         log.warning("not_highly_available", reason=alone)
-    if is_temporary(config.data_dir):
-        log.warning("data_dir_is_temporary", data_dir=config.data_dir, reason=TEMPORARY_WARNING)
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
 

@@ -18,7 +18,7 @@ from tiflow.errors import Internal, InvalidArgument
 from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
-from tiflow.security.tokens import TokenInfo
+from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.blobs import (
     BLOBS_PER_REQUEST,
@@ -38,7 +38,7 @@ from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.events import EventBatch
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
@@ -754,7 +754,7 @@ class CreateToken(Request[TokenInfo], frozen=True):
     name: Text
     role: Text
     projects: tuple[Text, ...] = ()
-    ttl_ms: Annotated[Millis, Meta(ge=0, le=TTL_MS_MAX)] = 0  #: 0: it never expires
+    ttl_ms: Annotated[Millis, Meta(ge=0, le=TTL_MS_MAX)] = DEFAULT_TTL_S * 1_000  #: 0: it never expires
 
 
 class ListTokens(Request[tuple[TokenInfo, ...]], frozen=True):
@@ -909,6 +909,26 @@ class KeepBlobs(Request[Kept], frozen=True):
     avoid: Annotated[tuple[Text, ...], Meta(max_length=100)] = ()  #: holders to which the client could not write
     result: ResultFile | None = None  #: has the content of the only blob
     only_lease: bool = False  #: whether the client no longer has the data
+
+
+class KeepResult(Request[Kept], frozen=True):
+    """Keep the durable result of a placed task as a blob, and bring it to two machines. Repeat it until the blob is
+    safe. Raises FailedPrecondition if the job no longer wants the result."""
+
+    right = Right(also=(EXECUTOR,), repeats=True)
+    placement: Count
+    blob: Blob
+
+
+class ReadResult(Request[bytes], frozen=True):
+    """Return the next PART_BYTES of a result that is a blob; b"" if no executor or master that runs has the blob."""
+
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count
+    row: Count
+    offset: Offset = 0
 
 
 class RenewLeases(Request[tuple[str, ...]], frozen=True):

@@ -18,6 +18,8 @@ from tiflow.security.files import check_trusted, config_dir
 
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
+DEFAULT_TTL_S = 90 * 86_400
+EXPIRY_WARNING_MS = 14 * 86_400_000  #: how long before the end of a token `status` and `doctor` warn
 TOKEN_VARIABLES = "TIFLOW_TOKEN", "TIFLOW_TOKEN_FILE"
 #: `tj_` is a join token. 43 letters and digits have 256 bits
 _STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_([0-9a-f]{{64}}))?")

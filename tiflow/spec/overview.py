@@ -39,6 +39,14 @@ class OpenJoinInfo(Struct, frozen=True):
     joined: tuple[str, ...]  #: the masters and executors that have joined without a token
 
 
+class ExpiringToken(Struct, frozen=True):
+    """A token that expires soon."""
+
+    id: str  #: the second part of the token; not secret
+    name: str  #: of its user
+    expires_at_ms: Millis  #: when it expires
+
+
 class Overview(Struct, frozen=True):
     """Whether work is going through, and what needs attention."""
 
@@ -58,13 +66,15 @@ class Overview(Struct, frozen=True):
     versions: dict[str, int] = {}  #: number of executors by release, without those that are gone
     hold: HoldInfo | None = None  #: the current hold
     open_join: OpenJoinInfo | None = None  #: None if joining without a token was never open
+    #: a few, the earliest first. Only administrators see the tokens of others
+    expiring_tokens: tuple[ExpiringToken, ...] = ()
 
 
 class Alert(Struct, frozen=True):
     """A line of `tiflow status`: what is wrong, and what to type next."""
 
     level: str  #: critical (the cluster cannot schedule), warning or info
-    #: masters, executors, archive, metadata, backup, joining, hold, upgrade, versions, or a `Problem.state`
+    #: masters, executors, archive, metadata, backup, joining, hold, upgrade, versions, tokens, or a `Problem.state`
     topic: str
     text: str  #: what is wrong
     command: str  #: a command line that shows more, or helps

@@ -8,7 +8,7 @@ from msgspec import Meta
 from msgspec.structs import asdict
 
 from tiflow.rpc import api
-from tiflow.security.tokens import TokenInfo, new_token, parse
+from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo, new_token, parse
 from tiflow.spec.views import SecretInfo
 from tiflow.web.results import LINES
 from tiflow.web.route import Call, Empty, Parameters, Stream
@@ -18,7 +18,9 @@ class TokenSettings(Parameters, frozen=True):
     name: Annotated[api.Text, Meta(description="of its user, for the history of jobs and the audit log")]
     role: Literal["viewer", "submitter", "operator", "admin", "metrics"]
     projects: Annotated[tuple[api.Text, ...], Meta(description="to which the role is limited; default: all")] = ()
-    ttl_ms: Annotated[int, Meta(ge=0, le=api.TTL_MS_MAX, description="0: it never expires")] = 0
+    ttl_ms: Annotated[int, Meta(ge=0, le=api.TTL_MS_MAX, description="default: 90 days; 0: it never expires")] = (
+        DEFAULT_TTL_S * 1_000
+    )
 
 
 class NewToken(TokenInfo, frozen=True):

@@ -410,7 +410,7 @@ def test_the_hook_deletes_no_secret_with_a_common_name(rendered: dict[tuple[str,
     assert Manifests(rendered["helm4", "everything"][1]).secrets().keys() == {"test-secrets-hook-input"}
 
 
-def test_the_notes_warn_of_unreadable_tokens_and_missing_metrics():
+def test_the_notes_warn_of_unreadable_tokens_missing_metrics_and_missing_backups():
     def warnings(settings: str) -> str:
         done = run(tool("helm4"), "install", "test", CHART, "--dry-run=client", "--set", settings)
         assert done.returncode == 0, done.stderr
@@ -422,7 +422,9 @@ def test_the_notes_warn_of_unreadable_tokens_and_missing_metrics():
     text = warnings(settings)
     assert 'set executor.taskUser: ""' in text
     assert "need the metrics of masters: prometheusRule, executor.autoscaling" in text
-    assert not warnings(f"{settings},executor.taskUser=,serviceMonitor.enabled=true")
+    assert "has no backup" in text
+    for backup in ("backup.enabled=true", 'serverMaster.config=[backup]\nto = "s3://bucket"'):
+        assert not warnings(f"{settings},executor.taskUser=,serviceMonitor.enabled=true,{backup}")
 
 
 def test_the_default_group_can_be_switched_off(rendered: dict[tuple[str, str], Output]):

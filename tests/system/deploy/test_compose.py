@@ -61,6 +61,19 @@ def test_no_container_can_be_joined_without_a_token(name: str, monkeypatch: pyte
     assert [settings.security.open_join for settings in loaded] == [False] * sum(CLUSTERS[name])
 
 
+@pytest.mark.parametrize("name", CLUSTERS)
+def test_the_passwords_of_mysql_are_generated_before_it_starts(name: str):
+    done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / f"{name}.yaml"), "config", "--format", "json")
+    services = json.loads(done.stdout)["services"]
+    mysql = services["mysql"]
+
+    passwords = {key for key in mysql["environment"] if "PASSWORD" in key}
+    assert passwords == {"MYSQL_PASSWORD_FILE", "MYSQL_ROOT_PASSWORD_FILE"}
+    assert mysql["depends_on"]["prepare"]["condition"] == "service_healthy"
+    assert {name for name, one in services.items() if "keys-mysql" in mounts(one).values()} == {"mysql", "prepare"}
+    assert "//tiflow@" in services["server-master-0"]["environment"]["TIFLOW_METADATA_URL"]
+
+
 def test_the_files_of_the_monitoring_exist():
     files = [word for name in ("3m1e", "monitoring") for word in ("-f", str(COMPOSE / f"{name}.yaml"))]
     done = run(tool("venv/bin/docker-compose"), *files, "config", "--format", "json")

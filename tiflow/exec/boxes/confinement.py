@@ -82,7 +82,7 @@ def set_up(
         others = [path for path in others if private_paths.contains_any(path, needed)]
     user_settings = [str(config_dir())] if os.path.exists(config_dir()) else []
     hidden = _real(data_dir, *_in_reach([*keys, *user_settings, *others], user), *config.sandbox.hide)
-    # in a container, the home may be the data directory. Then no other process has the same settings
+    # in a container, the user's settings may be in the data directory. Then no other process has them
     is_alone = private_paths.contains_any(data_dir, [private_paths.directory()])
     wanted = Requirements(
         level,

@@ -52,7 +52,10 @@ def add(paths: Iterable[str]) -> list[str]:
     """
     real = [os.path.realpath(path) for path in paths if path]
     _write(real)
-    boxes_and_needed = [*filter(os.path.isdir, set(listed()) - set(real)), *needed_by_tasks(os.path.expanduser("~"))]
+    other_data_dirs = [path for path in listed() if path not in real and os.path.isdir(path)]
+    if not other_data_dirs:  # no other executor has tasks
+        return []
+    boxes_and_needed = [*other_data_dirs, *needed_by_tasks(os.path.expanduser("~"))]
     exposed = [path for path in real if contains_any(path, boxes_and_needed)]
     hidden = [path for path in real if path not in exposed]
     for pid in _marked_namespaces():

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
-from tiflow.sched.state.model import Job, JobState, Schedule, job_state
+from tiflow.sched.state.model import Job, JobState, Schedule, group_spec, job_state
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import Blob, GroupSpec
+from tiflow.spec.model import Blob, GroupSpec, KeptResult, decode_results
 from tiflow.spec.steps import END
 
 
@@ -17,7 +17,7 @@ class Use(IntEnum):
     NONE = 0
     SPARE = 1  #: work that has succeeded had the blob, and might be cloned or computed again
     RETRY = 2  #: a job that has failed or was canceled needs the blob if it is retried
-    RESULT = 3  #: the blob is the result of a durable job that has ended
+    RESULT = 3  #: the blob is a durable result of a job that has ended, or the exception of a durable job
     ACTIVE = 4  #: an unfinished job or a schedule needs the blob
 
 
@@ -45,10 +45,26 @@ def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:
         current += _attached(spec for spec, has_ended in added if not has_ended)
     if current:
         uses |= dict.fromkeys(current, _use(state, job))
-    if job.ended_at_ms and job.parent is None:  # the result of a child is a step of its parent
-        results = (blob for number, blob in steps.blobs.items() if steps.steps[number].spec.kind == END)
-        uses |= dict.fromkeys(results, Use.RESULT)
+    results = list(result_blobs(state, job).values())
+    if job.parent is None:  # the exception of a child is a step of its parent
+        results += (blob for number, blob in steps.blobs.items() if steps.steps[number].spec.kind == END)
+    uses |= dict.fromkeys(results, Use.RESULT if job.ended_at_ms else Use.ACTIVE)
     return {Key(job.spec.project, blob): use for blob, use in uses.items()}
+
+
+def result_blobs(state: Tables, job: Job) -> dict[int, Blob]:
+    """Return the durable results of a job that are blobs, by the number of their row."""
+    found = {}
+    for group in state.groups_of(job):
+        if not (group.succeeded == 1 and group_spec(job, group).has_durable_result):
+            continue
+        for number, row in state.results.of_group(job.uid, group.name):
+            if not row.results or row.rerun:
+                continue
+            (result,) = decode_results(row.results)
+            if isinstance(result, KeptResult) and result.is_blob:
+                found[number] = result.blob
+    return found
 
 
 def _use(state: Tables, job: Job) -> Use:

@@ -2,6 +2,8 @@
 # At the first start, create the database and the user from the MYSQL_* variables. Then run the server.
 set -eu
 data=/var/lib/mysql
+[ -z "${MYSQL_PASSWORD_FILE:-}" ] || MYSQL_PASSWORD=$(cat "$MYSQL_PASSWORD_FILE")
+[ -z "${MYSQL_ROOT_PASSWORD_FILE:-}" ] || MYSQL_ROOT_PASSWORD=$(cat "$MYSQL_ROOT_PASSWORD_FILE")
 set -- --no-defaults --user=mysql "--datadir=$data" --socket=/run/mysqld/mysqld.sock --mysqlx=OFF --secure-file-priv=NULL \
     --innodb-buffer-pool-size=64M --performance-schema=OFF
 if [ ! -d "$data/mysql" ]; then

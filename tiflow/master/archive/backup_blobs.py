@@ -1,0 +1,99 @@
+"""Reads blobs for a backup from their holders, one part at a time.
+
+The leader knows the holders of each blob (`tiflow.master.blobs.for_backup`). The backup of a stopped master has no
+leader to ask, so it takes all blobs in that master's store, and asks the executors for the other needed blobs.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from tiflow.errors import NotFound, TiflowError
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.query.blobs import Use, needed_blobs
+from tiflow.sched.state.commit import State
+from tiflow.security.tls import Credentials
+from tiflow.spec.blobs import PART_BYTES, Key, Route
+from tiflow.store.files import BlobFiles
+from tiflow.store.holder import READ_S_MAX
+
+
+class Download:
+    """A blob that is being read. If a holder fails, another holder continues at the same offset."""
+
+    def __init__(self, key: Key, channels: Channels) -> None:
+        self.is_complete = False
+        self._key = key
+        self._channels = channels
+        self._offset = 0
+        self._hash = hashlib.sha256()
+
+    async def next_part(self, route: Route) -> bytes:
+        """Raises TiflowError. The last part of damaged data is never returned, so the blob stays incomplete."""
+        project, blob = self._key
+        request = api.ReadBlobs(route.holder, project, (blob,), self._offset)
+        parts = await self._channels.ask_holder(route, request, READ_S_MAX)
+        if not parts or (blob.size_bytes and not parts[0].data):
+            raise NotFound(f"{route.address} has sent no data")
+        data, digest = parts[0].data, self._hash.copy()
+        digest.update(data)
+        offset = self._offset + len(data)
+        if offset >= blob.size_bytes and (digest.hexdigest(), offset) != blob:
+            raise NotFound(f"the data from {route.address} is damaged")
+        self._offset, self._hash = offset, digest
+        self.is_complete = offset == blob.size_bytes
+        return data
+
+
+class Executors(Struct, frozen=True):
+    """How the backup of a stopped master reaches the blobs of executors."""
+
+    credentials: Credentials  #: of the master, for the executors that are running
+    stores: Sequence[Path]  #: the directories of blobs of executors that are stopped
+    warn: Callable[[str], None]  #: is told of each executor that cannot be read
+
+
+def from_stopped_master(
+    data_dir: Path, state: State, cluster_id: str, executors: Executors
+) -> Iterator[tuple[Key, bytes]]:
+    """Yield the parts of all intact blobs of a master, and of the needed blobs that only executors have. Raises
+    OSError."""
+    needed = {key for _, uses in needed_blobs(state) for key, use in uses.items() if use == Use.ACTIVE}
+    lineage, own, found = [history.id for history in state.lineage(cluster_id)], data_dir / "blobs", set[Key]()
+    for store in (own, *executors.stores):
+        for key, path in BlobFiles(str(store), 0).intact_files(lineage):
+            if key in found or (store != own and key not in needed):
+                continue
+            found.add(key)
+            with open(path, "rb") as file:
+                for _ in range(0, max(1, key.blob.size_bytes), PART_BYTES):
+                    yield key, file.read(PART_BYTES)
+    if missing := needed - found:
+        yield from _from_running_executors(sorted(missing), state, executors)
+
+
+def _from_running_executors(keys: Iterable[Key], state: State, executors: Executors) -> Iterator[tuple[Key, bytes]]:
+    known = sorted(state.executors.values(), key=lambda one: not one.alive)
+    routes = {Route(one.uid, one.address): one for one in known}
+    channels = Channels(executors.credentials)
+    with asyncio.Runner() as runner:
+        try:
+            for key in keys:
+                download = Download(key, channels)
+                for route in list(routes):
+                    try:
+                        while not download.is_complete:
+                            yield key, runner.run(download.next_part(route))
+                        break
+                    except NotFound:
+                        continue
+                    except TiflowError as error:
+                        executor = routes.pop(route)  # it would delay every further blob
+                        if executor.alive:
+                            executors.warn(f"the data on executor {executor.name} cannot be read: {error}")
+        finally:
+            runner.run(channels.close())
