@@ -145,13 +145,10 @@ def restore(
 
     # checks the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
-    members = config.raft.peers or (config.name,)
-    itself = config.advertise_addr if config.raft.peers else config.name
+    itself, members = config.roster_entries()
     with ExitStack() as stack, _disk_errors(data_dir):
         paths = [stack.enter_context(_local_file(file)) for file in files]
-        made = backup_file.restore(
-            paths, data_dir / "raft", name=itself, members=tuple(sorted(members)), allow_loss=allow_loss
-        )
+        made = backup_file.restore(paths, data_dir / "raft", name=itself, members=members, allow_loss=allow_loss)
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     lost = {"archive_and_checkpoints": f"without {made.lacks}"} if made.lacks else {}
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost)

@@ -13,7 +13,7 @@ from tiflow.cli.output import print_data, print_table
 @click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
 @click.option(
     "--peers",
-    metavar="HOST:PORT,...",
+    metavar="[NAME=]HOST:PORT,...",
     multiple=True,
     help="Advertise addresses of all masters, including this one. Default: a single master.",
 )

@@ -12,7 +12,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.names import MASTER
 from tiflow.cli.output import echo, note, print_data, print_table, span
 from tiflow.cli.raft_log import log
-from tiflow.spec.health import diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
+from tiflow.spec.health import can_vote, diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -57,7 +57,7 @@ def status() -> int:
             echo(f"warning: {warning}", err=True)
         if trouble:
             echo(trouble, err=True)
-        elif len(masters) > 1 and all(one.reachable and not one.learner for one in masters):
+        elif len(masters) > 1 and all(map(can_vote, masters)):
             note(f"a majority needs any {majority_of(masters)} of the {len(masters)} masters")
     return 1 if trouble else 0
 

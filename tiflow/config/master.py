@@ -47,7 +47,7 @@ _OVERRIDES = SHARED_OVERRIDES | {
 
 
 class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    #: host:port of all masters, including this one; empty: a single master
+    #: HOST:PORT or NAME=HOST:PORT of all masters, including this one; empty: a single master
     peers: tuple[str, ...] = ()
     port: int = 0  #: port for the log connections of the other masters; 0: any free port
     heartbeat: Annotated[Duration, Between("10ms", "10s")] = Duration("100ms")
@@ -59,6 +59,16 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     disk_reserve_bytes: int = 64 << 20
     #: time after which an upgrade of all masters is final
     finalize_after: Annotated[Duration | None, Between("0s", "3650d", off="never")] = Duration("24h")
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The address of each peer."""
+        return tuple(peer.rpartition("=")[2] for peer in self.peers)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The name of each peer. That of a peer without a name is its address."""
+        return tuple(peer.partition("=")[0] for peer in self.peers)
 
 
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -153,6 +163,14 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     audit: AuditConfig = AuditConfig()
     log: LogConfig = LogConfig()
 
+    def roster_entries(self) -> tuple[str, tuple[str, ...]]:
+        """Return the entry of this master and those of all, as Raft records them (`tiflow.raft.storage.roster`)."""
+        if len(self.raft.peers) <= 1:
+            (name,) = self.raft.names or (self.name,)
+            return name, (name,)
+        own = self.raft.peers[self.raft.addresses.index(self.advertise_addr)]
+        return own, tuple(sorted(self.raft.peers))
+
     def timings(self) -> Timings:
         return Timings(
             heartbeat=self.raft.heartbeat,
@@ -182,10 +200,11 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     """Validate the settings, normalize addresses, and fill in defaults that depend on other settings."""
     addr, advertise_addr = check_addresses(config.addr, config.advertise_addr, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
-    name = _check_name(config.name or advertise_addr, where)
-    peers = tuple(normal_address(peer, where("raft.peers")) for peer in config.raft.peers)
-    _check_peers(peers, advertise_addr, where)
-    check_master_security(config.security, config.data_dir, {"addr": addr, "http-addr": http_addr}, peers, where)
+    raft = replace(config.raft, peers=tuple(_normal_peer(peer, where) for peer in config.raft.peers))
+    _check_peers(raft, advertise_addr, where)
+    name = _own_name(config.name, raft, advertise_addr, where)
+    addresses = {"addr": addr, "http-addr": http_addr}
+    check_master_security(config.security, config.data_dir, addresses, raft.addresses, where)
     check_log(config.log, where)
     if config.results.store:  # masters do not open it, so they need no package for its protocol
         check_is_url(config.results.store, where("results.store"))
@@ -221,7 +240,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         addr=addr,
         advertise_addr=advertise_addr,
         http_addr=http_addr,
-        raft=replace(config.raft, peers=peers),
+        raft=raft,
     )
     config.timings().check(where)
     _check_backoff(config.job_backoff, where)
@@ -245,8 +264,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
 
 def metadata_warning(config: MasterConfig) -> str | None:
     """Return a warning if each master would keep its metadata in its own file, else None."""
-    peers = config.raft.peers
-    hosts = {parse_address(peer, "raft.peers")[0] for peer in peers}
+    hosts = {parse_address(address, "raft.peers")[0] for address in config.raft.addresses}
     if len(hosts) <= 1 or not config.metadata.url.startswith("sqlite"):
         return None
     return (
@@ -262,24 +280,45 @@ def _parse_token_option(text: str) -> dict[str, str]:
     return dict(zip(("name", "role", "file"), parts, strict=True))
 
 
-def _check_name(name: str, where: Where) -> str:
+def _check_name(name: str, key: str) -> str:
     # colons and brackets are allowed because the default name is the address
     if not re.fullmatch(r"[A-Za-z0-9\[][A-Za-z0-9._:\[\]-]{0,127}", name):
         raise InvalidArgument(
-            f"{where('name')} = {show(name)}: must be 1 to 128 letters, digits, '.', '_', ':' or '-', beginning with "
+            f"{key} = {show(name)}: must be 1 to 128 letters, digits, '.', '_', ':' or '-', beginning with "
             "a letter or digit"
         )
     return name
 
 
-def _check_peers(peers: tuple[str, ...], advertise_addr: str, where: Where) -> None:
+def _normal_peer(peer: str, where: Where) -> str:
+    name, has_name, address = peer.rpartition("=")
+    address = normal_address(address, where("raft.peers"))
+    if not has_name or name == address:
+        return address
+    return f"{_check_name(name, where('raft.peers'))}={address}"
+
+
+def _own_name(name: str, raft: RaftSettings, advertise_addr: str, where: Where) -> str:
+    names = dict(zip(raft.addresses, raft.names, strict=True))
+    listed = names.get(advertise_addr, advertise_addr)
+    if name and listed not in (name, advertise_addr):
+        raise InvalidArgument(
+            f"{where('name')} = {show(name)}: {where('raft.peers')} calls the master at {advertise_addr} {listed}; "
+            "use the same name in both, or set none here"
+        )
+    return _check_name(name or listed, where("name"))
+
+
+def _check_peers(raft: RaftSettings, advertise_addr: str, where: Where) -> None:
+    peers = raft.peers
     if not peers:
         return
     key, listed = where("raft.peers"), ", ".join(peers)
-    for position, peer in enumerate(peers):
-        if peer in peers[:position]:
-            raise InvalidArgument(f"{key} = {listed}: {peer} is listed twice; list each master once")
-    if advertise_addr not in peers:
+    for values in (raft.addresses, raft.names):
+        for position, value in enumerate(values):
+            if value in values[:position]:
+                raise InvalidArgument(f"{key} = {listed}: {value} is listed twice; list each master once")
+    if advertise_addr not in raft.addresses:
         raise InvalidArgument(
             f"{key} = {listed}: does not contain this master's own advertise-addr {advertise_addr}; list the "
             "advertise-addr of every master, including this one"

@@ -267,12 +267,11 @@ def _exporting(endpoint: str, name: str) -> Iterator[Callable[[Trace], None]]:
 def _members(config: MasterConfig) -> tuple[Member, ...]:
     if not config.raft.peers:
         return (Member(config.name, config.advertise_addr),)
-    # the peer list has only addresses, so the address identifies a master; `--name` is only for display
-    return tuple(Member(address, address) for address in config.raft.peers)
+    return tuple(map(Member, config.raft.names, config.raft.addresses))
 
 
 def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfig:
-    name = members[0].name if len(members) == 1 else config.advertise_addr
+    (name,) = (member.name for member in members if member.address == config.advertise_addr)
     settings = config.raft
     return RaftConfig(
         name=name,

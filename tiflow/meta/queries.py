@@ -80,10 +80,13 @@ class History:
             query = query.where(JOBS.c.uid < before_uid)
         return int(self._read(lambda connection: connection.execute(query).scalar()) or 0)
 
-    def archived(self, id: str, uid: int = 0, known: State | None = None) -> State | None:
+    def archived(self, id: str, uid: int = 0, known: State | None = None, skip: Sequence[int] = ()) -> State | None:
         """Return a state that contains only this job, which has ended: the newest with this id, or the one with
-        `uid`; then the id may be "". An earlier answer, `known`, is returned if it is still the right one."""
+        `uid`; then the id may be "". An earlier answer, `known`, is returned if it is still the right one. Jobs
+        with a uid in `skip` are ignored."""
         query = sa.select(JOBS.c.uid, JOBS.c.mod_revision).where(HAS_ENDED).order_by(JOBS.c.uid.desc()).limit(1)
+        if skip:
+            query = query.where(JOBS.c.uid.not_in(skip))
         if uid:
             query = query.where(JOBS.c.uid == uid)
         if id or not uid:

@@ -44,6 +44,11 @@ class Member(Struct, frozen=True):
     name: str
     address: str
 
+    @property
+    def entry(self) -> str:
+        """The master as the setting `peers` and the roster (storage/roster.py) name it."""
+        return self.address if self.name == self.address else f"{self.name}={self.address}"
+
 
 class Security(Protocol):
     """How members prove to each other that they are members. Without TLS, the first three methods return None."""

@@ -25,8 +25,9 @@ from tiflow.raft.consensus.core import Core
 from tiflow.raft.consensus.library import Fatal, Limits, Peer, Timing, now_s
 from tiflow.raft.network import copies
 from tiflow.raft.network.handlers import RaftHandlers
-from tiflow.raft.network.handshake import Greeting
+from tiflow.raft.network.handshake import Greeting, other_peers
 from tiflow.raft.network.transport import PeerTransport, RaftServicer
+from tiflow.raft.storage import roster
 from tiflow.raft.storage.disk import DiskGuard
 from tiflow.raft.storage.identity import (
     FILE_NAME,
@@ -35,6 +36,7 @@ from tiflow.raft.storage.identity import (
     form,
     load_identity,
     new_cluster_id,
+    proposed_roster,
     read_identity,
     save_identity,
 )
@@ -49,6 +51,13 @@ TICK_S: Final = 0.15  # longer than a heartbeat, so that idle members wake only 
 FOLLOWER_TICK_S: Final = 0.02  # minimum interval of the ticks that messages cause in a follower
 ADDRESS_CHECK_S: Final = 5.0  # interval of `watch_address`
 ADDRESS_TIMEOUT_S: Final = 1.0  # short, because it delays the start if the address drops packets
+
+
+def _entries(config: RaftConfig) -> dict[str, str]:
+    """Return the entry of each member by name. Nobody calls a single member, so its address may change."""
+    if len(config.members) == 1:
+        return {config.name: config.name}
+    return {member.name: member.entry for member in config.members}
 
 
 class Driver:
@@ -76,6 +85,10 @@ class Driver:
         self._directory = Path(config.data_dir)
         self._members = {member.name: member for member in config.members}
         self._names = tuple(sorted(self._members))
+        self._entries = _entries(config)
+        self._peer_entries = tuple(sorted(self._entries.values()))
+        self._entry = self._entries[config.name]
+        self._proposal: roster.Roster = {}  # of this member, until it has joined
         self._formats = {config.name: config.format}  # from the last Hello of each member
         self._servicer = RaftServicer()
         self._process = copies.this_process(config.listen_address or self._members[config.name].address)
@@ -101,6 +114,13 @@ class Driver:
     def cluster_id(self) -> str:
         """The id of the cluster, or "" before this master has joined one."""
         return self._identity.cluster_id if self._identity is not None else ""
+
+    @property
+    def member_addresses(self) -> tuple[str, ...]:
+        """The addresses of the machines that are members now. During a replacement, the settings have another."""
+        if self._identity is None or len(self._members) == 1:
+            return tuple(member.address for member in self._members.values())
+        return tuple(entry.rpartition("=")[2] for entry in self._identity.members)
 
     # ---- hooks, implemented by RaftNode
 
@@ -139,10 +159,29 @@ class Driver:
             raise FailedPrecondition(copies.runs_twice(member, found.process, self._process))
 
     async def watch_address(self) -> None:
-        """Repeat `check_address` until it raises: the other process may start later, or take over the address."""
+        """Raise FailedPrecondition when another process has taken this member's place, at whichever address."""
         while True:
+            await self._ask_absent_peers()
             await asyncio.sleep(ADDRESS_CHECK_S)
             await self.check_address()
+
+    async def _ask_absent_peers(self) -> None:
+        """A peer that does not list this machine never calls it, so only a question finds out why it is absent."""
+        for name, member in self._members.items():
+            if name == self._config.name or self._transport.connected(name):
+                continue
+            found = await copies.identify(member, self._security, ADDRESS_TIMEOUT_S)
+            if found is None:
+                continue
+            if self._identity is not None and found.cluster_id == self.cluster_id:
+                own = self._identity.roster
+                is_newer = roster.generation(found.roster) > roster.generation(own)
+                if is_newer and roster.has_replaced(found.roster, self._entry, own):
+                    raise FailedPrecondition(roster.replaced_message(self._entry, found.roster))
+            if self._entry not in found.members:
+                log.warning(
+                    "raft_peers_differ", throttle=("peers", name), reason=other_peers(self._greeting(), found)
+                )
 
     async def start(self) -> None:
         """Recover the state from disk and start the member. Returns before a leader is elected.
@@ -170,7 +209,7 @@ class Driver:
 
     def _open(self) -> None:
         config = self._config
-        self._identity = load_identity(self._directory, name=config.name, members=self._names)
+        self._identity = load_identity(self._directory, name=self._entry, members=self._peer_entries)
         self._file = JournalFile(self._directory, fsync=config.fsync)
         if self._identity is not None and not self._file.existed:
             self._file.close()
@@ -284,23 +323,24 @@ class Driver:
     # ---- forming a cluster
 
     def _greeting(self) -> Greeting:
-        members = tuple(f"{name}={self._members[name].address}" for name in self._names)
         journal = self._journal
         return Greeting(
             cluster_id=self.cluster_id,
             name=self._config.name,
-            members=members,
+            members=self._peer_entries,
             fresh=journal.fresh,
             term=journal.term,
             origin=self._identity.origin if self._identity is not None else "",
             format=self._config.format,
             process=self._process,
             acknowledged=self._core.acknowledged,
+            roster=self._identity.roster if self._identity is not None else self._proposal,
         )
 
     def _after_hello(self) -> None:
         self._formats |= {name: hello.format for name, hello in self._transport.greetings().items()}
         self._try_to_form_cluster()
+        self._accept_replacement()
         self._check_for_lost_entries()
 
     def _check_for_lost_entries(self) -> None:
@@ -326,17 +366,43 @@ class Driver:
     def _try_to_form_cluster(self) -> None:
         if self._identity is not None or not self._running:
             return
-        identity = form(self._config.name, self._names, self._transport.greetings(), self._rng)
+        hellos = {self._entries[name]: hello for name, hello in self._transport.greetings().items()}
+        identity = form(self._entry, self._peer_entries, hellos, self._rng)
         if identity is not None:
             self._adopt_identity(identity)
+            return
+        proposal = proposed_roster(self._entry, self._peer_entries, hellos)
+        if proposal != self._proposal:
+            self._proposal = proposal
+            self._transport.resend_hello()
 
-    def _adopt_identity(self, identity: Identity) -> None:
+    def _accept_replacement(self) -> None:
+        """Save the roster that a new machine proposes, and confirm it with a Hello."""
+        if self._identity is None or not self._running:
+            return
+        for name, hello in self._transport.greetings().items():
+            before = self._identity.roster
+            if hello.cluster_id or not roster.accepts(self._entry, before, self._peer_entries, hello.roster):
+                continue
+            if self._save_identity(self._identity.with_roster(hello.roster)):
+                old = ", ".join(entry for entry in before if entry not in hello.roster)
+                log.warning("raft_member_replaced", old=old, new=self._entries[name])
+                self._transport.resend_hello()
+            return
+
+    def _save_identity(self, identity: Identity) -> bool:
+        """Return False if the disk has failed, which stops the member."""
         try:
             save_identity(self._directory, identity, fsync=self._config.fsync)
         except OSError as error:
             self._fail(error)
-            return
+            return False
         self._identity = identity
+        return True
+
+    def _adopt_identity(self, identity: Identity) -> None:
+        if not self._save_identity(identity):
+            return
         self._core.join(may_vote=identity.may_vote, term_floor=identity.term_floor)
         log.info("raft_member_joined", cluster_id=identity.cluster_id, name=identity.name, may_vote=identity.may_vote)
         self._transport.resend_hello()

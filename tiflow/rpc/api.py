@@ -1020,6 +1020,7 @@ class ShareToken(Request[None], frozen=True):
     right = MASTERS_ONLY
     id: TokenId
     digest: Digest
+    address: Text  #: of that master
 
 
 class ReadArchive(Request[bytes], frozen=True):

@@ -28,6 +28,10 @@ def role_of(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> str:
     return "learner" if master.learner else master.role
 
 
+def can_vote(master: "MasterInfo") -> bool:
+    return master.reachable and not master.learner and master.role != "forming"
+
+
 def diagnose(masters: Sequence["MasterInfo"]) -> str:
     """Return why the cluster cannot schedule, with the remedy; "" if it can."""
     majority = majority_of(masters)
@@ -91,10 +95,15 @@ def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
         return
     if alone := alone_warning([one.address for one in masters]):
         yield alone
-    voters = [one.name for one in masters if one.reachable and not one.learner]
+    voters = [one.name for one in masters if can_vote(one)]
     if len(voters) < len(masters):
         lacking = [f"master {one.name} is down" for one in masters if not one.reachable]
         lacking += [f"master {one.name} is catching up and cannot vote" for one in masters if one.learner]
+        lacking += [
+            f"master {one.name} joins when all other masters run with the same peers"
+            for one in masters
+            if one.role == "forming"
+        ]
         majority = majority_of(masters)
         needed = f"{majority} of {', '.join(voters)}" if len(voters) > majority else " and ".join(voters)
         advice = "" if len(voters) > majority else ", so do not stop them"

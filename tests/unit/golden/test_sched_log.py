@@ -549,6 +549,8 @@ class Recorder:
         old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key")
         new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
+        first, second = (AccessToken(id, b"4", "admin", "admin", master=f"{id}:1") for id in ("first", "second"))
+        self.propose(AddToken(first, ("first:1",)), AddToken(second, ("second:1",)))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
         self.propose(RevokeCertificates("e7", ("new",)))
         joiner = AdmitExecutor(JoinedExecutor("stranger", "10.0.0.8", b"key"))

@@ -22,6 +22,14 @@ def entries(last):
     return [f"entry {number}" for number in range(last)]
 
 
+def restore_all(cluster, best, backups):
+    for name in cluster.names:
+        cluster.bind(name)
+    members = tuple(member.entry for member in cluster.members)
+    for member in cluster.members:
+        restore(best, backups, cluster.directory / member.name, name=member.entry, members=members)
+
+
 def backup(member="m1", *, members=("m1", "m2", "m3"), last=(1, 1), may_vote=True, cluster_id="c"):
     return Backup(
         cluster_id=cluster_id,
@@ -48,7 +56,8 @@ async def test_a_backup_of_a_member_contains_its_snapshot_and_the_later_entries(
     save(made, tmp_path / "file")
 
     assert machine.entries == entries(40)
-    assert (made.member, made.may_vote, made.last_term, made.last_index) == (name, True, term, last)
+    assert made.member == f"{name}=127.0.0.1:{cluster.ports[name]}"
+    assert (made.may_vote, made.last_term, made.last_index) == (True, term, last)
     assert load(tmp_path / "file") == made
     with pytest.raises(AlreadyExists):
         save(made, tmp_path / "file")
@@ -66,8 +75,7 @@ async def test_restored_members_start_in_a_new_term_with_all_acknowledged_entrie
     best = newest(read[:2] if behind != "m3" else read[1:])
 
     new = make_cluster(("n1", "n2", "n3"))
-    for name in new.names:
-        restore(best, read, tmp_path / name, name=name, members=tuple(new.names))
+    restore_all(new, best, read)
     await new.start()
     leader = await new.leader()
 
@@ -89,8 +97,7 @@ async def test_a_restored_member_that_lost_its_disk_joins_again(make_cluster, tm
     await old.stop()
     made = read_member(tmp_path / "only", History())
     new = make_cluster(("n1", "n2", "n3"))
-    for name in new.names:
-        restore(made, [made], tmp_path / name, name=name, members=tuple(new.names))
+    restore_all(new, made, [made])
     await new.start()
     await new.leader()
     await new.stop("n3")

@@ -1,6 +1,7 @@
 import zlib
 from random import Random
 
+import msgspec
 import pytest
 from msgspec import Struct
 
@@ -15,6 +16,7 @@ class Hello(Struct):
     fresh: bool = True
     term: int = 0
     origin: str = ""
+    roster: dict[str, int] = msgspec.field(default_factory=lambda: dict.fromkeys(MEMBERS, 0))
 
 
 def identity_of(name, **hellos):

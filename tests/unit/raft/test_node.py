@@ -381,7 +381,9 @@ async def test_the_directory_of_a_single_master_cannot_be_used_with_peers(make_c
     for name in three.names:
         three.bind(name)
 
-    with pytest.raises(FailedPrecondition, match="created for the members m1, but the configuration has m1, m2, m3"):
+    with pytest.raises(
+        FailedPrecondition, match=r"created for the members m1, but the configuration has m1=.*, m2=.*, m3="
+    ):
         await three.start("m1")
 
 
@@ -435,9 +437,8 @@ async def test_a_member_of_another_cluster_is_refused(make_cluster):
     await cluster.start()
     await cluster.leader()
     await cluster.stop("m3")
-    save_identity(
-        cluster.directory / "m3", Identity(cluster_id="0123456789abcdef", name="m3", members=tuple(cluster.names))
-    )
+    entries = tuple(member.entry for member in cluster.members)
+    save_identity(cluster.directory / "m3", Identity(cluster_id="0123456789abcdef", name=entries[2], members=entries))
 
     await cluster.start("m3")
     await until(lambda: "0123456789abcdef" in cluster.nodes["m1"]._transport.refused.get("m3", ""), "m1 refuses m3")

@@ -90,7 +90,7 @@ def peers(facts: Facts) -> Iterator[Result]:
     followers = {peer.name: peer for master in facts.masters if master.role == "leader" for peer in master.peers}
     own_errors = {one.address: one.error for one in facts.contacts}
     for master in facts.masters if len(facts.masters) > 1 else ():
-        name, peer = names[master.address], followers.get(master.address)
+        name, peer = names[master.address], followers.get(master.address) or followers.get(master.name)
         cut_off = [
             one.own.name
             for one in facts.contacts

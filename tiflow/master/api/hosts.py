@@ -41,7 +41,7 @@ class HostService:
         self._machine = context.machine
         self._channels = context.channels
         self._credentials = context.identity.credentials
-        self._masters = config.raft.peers or (config.advertise_addr,)
+        self._masters = config.raft.addresses or (config.advertise_addr,)
         self._connections = asyncio.Semaphore(CONNECTIONS_MAX)
         self._answers: dict[str, HostInfo] = {}  #: by the uid of the executor
         self._reused_until_s = 0.0

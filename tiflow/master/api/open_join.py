@@ -98,7 +98,7 @@ class OpenJoinService:
         if self._config.security.ca_path:
             return ()
         founder = founding.founder_of(self._config)
-        return tuple(sorted(peer for peer in self._config.raft.peers if peer != founder))
+        return tuple(sorted(peer for peer in self._config.raft.addresses if peer != founder))
 
     async def _close(self, reason: str) -> None:
         window = self._machine.state.access.open_join
@@ -110,7 +110,7 @@ class OpenJoinService:
 
     async def admit_master(self, request: api.AdmitMaster, caller: Caller) -> api.Admission:
         config, address = self._config, request.address
-        if address not in config.raft.peers or address == config.advertise_addr:
+        if address not in config.raft.addresses or address == config.advertise_addr:
             raise InvalidArgument(
                 f"{address[:128]} is not among the peers of the master {config.advertise_addr}; restart that master "
                 "with the same peers as this one"

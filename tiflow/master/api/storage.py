@@ -50,7 +50,7 @@ class StorageService:
         self._raft = raft
         self._machine = replica.machine
         self._proposer = replica.proposer
-        self._members = tuple(member.name for member in replica.members)
+        self._members = replica.config.roster_entries()[1]
         self._copy = copy
         # twice the reserve, so that large checkpoints do not stop the log
         self._values = Values(ValueFiles(directory, 2 * config.raft.disk_reserve_bytes), replica.machine, copy.peers)

@@ -51,8 +51,10 @@ class TokenService:
         return self._info(await self._proposer.propose(AddToken(token)))
 
     async def share_token(self, request: api.ShareToken, caller: Caller) -> None:
-        token = AccessToken(request.id, request.digest, ADMIN, ADMIN, by=caller.name, is_in_file=True)
-        await self._proposer.propose(AddToken(token))
+        token = AccessToken(
+            request.id, request.digest, ADMIN, ADMIN, by=caller.name, is_in_file=True, master=request.address
+        )
+        await self._proposer.propose(AddToken(token, self._context.raft.member_addresses))
 
     async def list_tokens(self, request: api.ListTokens, caller: Caller) -> list[TokenInfo]:
         await self._context.read()

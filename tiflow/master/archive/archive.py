@@ -121,8 +121,11 @@ class Archive:
         was_in_state = uid in state.job_ids if uid else job_id in state.jobs
         found = await self._from_archive(job_id, uid)
         mirror = self.mirror_of_expired
-        if found is None and mirror is not None and not was_in_state:
-            found = await mirror.read(lambda history: history.archived(job_id, uid))
+        is_missing = found is None or max(found.job_ids) in self._machine.state.deleted
+        if is_missing and mirror is not None and not was_in_state:
+            # The database learns of deletions later. Until then, a deleted job must not hide older ones with its id.
+            deleted = [gone.uid for gone in self._machine.state.deleted.values() if gone.job_id == job_id]
+            found = await mirror.read(lambda history: history.archived(job_id, uid, skip=deleted))
             if found is not None and max(found.job_ids) > revision:  # it is new, so it has not expired
                 return None
         if found is None or not self._is_archived(*found.job_ids):

@@ -52,7 +52,7 @@ class Founding(Struct, frozen=True):
 
 
 def founder_of(config: MasterConfig) -> str:
-    return min(config.raft.peers, default=config.advertise_addr)
+    return min(config.raft.addresses, default=config.advertise_addr)
 
 
 def prepare(config: MasterConfig) -> Founding | None:
@@ -70,7 +70,7 @@ def prepare(config: MasterConfig) -> Founding | None:
         return None
     if read_identity(Path(config.data_dir, "raft")) is None:
         _begin(config)
-    elif len(config.raft.peers) > 1 and _lacks_authority(config):
+    elif len(config.raft.addresses) > 1 and _lacks_authority(config):
         raise FailedPrecondition(
             f"data-dir = {config.data_dir}: has the data of a cluster, but not its CA; {_copy_remedy(config)}. If "
             "no master has these files, create them once with `tiflow cert ca DIR`"
@@ -158,7 +158,7 @@ def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
 
 def _check_no_peer_runs(config: MasterConfig) -> None:
     """Raise FailedPrecondition if a peer already has a CA: a founder that lost its disk must not create another."""
-    for peer in config.raft.peers:
+    for peer in config.raft.addresses:
         if peer == config.advertise_addr:
             continue
         with suppress(OSError):

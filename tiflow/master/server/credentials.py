@@ -36,5 +36,7 @@ async def keep_files(context: Context, requests: RequestRouter) -> None:
         is_shared = token is not identity.admin or identity.is_insecure
         if not is_shared and context.state.revision > 0:  # the first command of a cluster sets its format
             with suppress(TiflowError):
-                await requests.ask(api.ShareToken(token.id, token.digest), requests.own)
+                await requests.ask(
+                    api.ShareToken(token.id, token.digest, context.config.advertise_addr), requests.own
+                )
         await asyncio.sleep(CHECK_S if is_shared else SHARE_S)

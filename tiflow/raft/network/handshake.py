@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from tiflow.raft.storage.roster import Roster, entry_of, generation, has_replaced, replaced_message
 from tiflow.raft.wire import raft_pb2 as pb
 
 #: newest supported version. Increase it for messages that peers must understand, not for fields that they may ignore,
@@ -24,6 +25,7 @@ class Greeting(Struct, frozen=True):
     format: int = 1
     process: pb.Process | None = None
     acknowledged: dict[str, tuple[int, int]] = {}  #: see `Replication.acknowledged`
+    roster: Roster = {}  #: the saved one; without a `cluster_id`, the one that it proposes
 
     def hello(self, session: int, to: str = "") -> pb.Hello:
         """Return the Hello of a stream. Of two streams between the same members, the higher `session` is kept."""
@@ -42,6 +44,7 @@ class Greeting(Struct, frozen=True):
             process=self.process,
             acknowledged_index=index,
             acknowledged_term=term,
+            roster=self.roster,
         )
 
 
@@ -61,11 +64,31 @@ def refusal(own: Greeting, peer: pb.Hello) -> str | None:
             f"{peer.name} and {own.name} were not restored from the same backup ({peer.origin or 'none'}, "
             f"{own.origin or 'none'}); restore all members again from the same files"
         )
-    if tuple(peer.members) != own.members:
-        return f"{peer.name} has the peers {', '.join(peer.members)}; {own.name} has {', '.join(own.members)}"
     if peer.name == own.name:
         return f"two members have the name {own.name}"
+    if peer.cluster_id and own.cluster_id:
+        return _refusal_of_member(own, peer)
+    return other_peers(own, peer) if tuple(peer.members) != own.members else None
+
+
+def _refusal_of_member(own: Greeting, peer: pb.Hello) -> str | None:
+    """While a third master is being replaced, two members may disagree about it, but not about each other."""
+    own_entry, peer_entry = entry_of(own.name, own.members), entry_of(peer.name, peer.members)
+    if has_replaced(own.roster, peer_entry, peer.roster) or has_replaced(peer.roster, own_entry, own.roster):
+        if generation(own.roster) > generation(peer.roster):
+            return replaced_message(peer_entry, own.roster)
+        return replaced_message(own_entry, peer.roster)
+    if peer_entry not in own.members or own_entry not in peer.members:
+        return other_peers(own, peer)
     return None
+
+
+def other_peers(own: Greeting, peer: pb.Hello) -> str:
+    """Return the message for two masters whose settings disagree."""
+    return (
+        f"{peer.name} has the peers {', '.join(peer.members)}; {own.name} has {', '.join(own.members)}; give all "
+        "masters the same peers, and restart them one by one"
+    )
 
 
 def _version_range(oldest: int, newest: int) -> str:

@@ -2,7 +2,7 @@
 
 The member whose name sorts first opens the stream, and reopens it when it ends. It uses a direct connection
 (direct.py), or gRPC if the peer's port for direct connections cannot be reached. Each side first sends a Hello. A
-member refuses a peer that is unknown, belongs to another cluster, has other members in its configuration, or is a
+member refuses a peer that is unknown, belongs to another cluster, was replaced, disagrees about the members, or is a
 copy (copies.py).
 """
 
@@ -224,12 +224,13 @@ class PeerTransport(HeldTransport):
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT, f"a Hello must have at most {HELLO_BYTES_MAX} bytes"
             )
+        reason = refusal(self._greet(), hello)
         if link is None:
-            reason: str | None = f"{hello.name} is not a peer of {self._name}: {', '.join(self._greet().members)}"
-        elif self._has_wrong_certificate(context, link.member):
+            reason = reason or f"{hello.name} is not a peer of {self._name}: {', '.join(self._greet().members)}"
+        elif reason is None and self._has_wrong_certificate(context, link.member):
             reason = f"the caller named {hello.name} has no certificate for the host of {link.member.address}"
         else:
-            reason = refusal(self._greet(), hello) or await self._refusal_of_copy(link, hello)
+            reason = reason or await self._refusal_of_copy(link, hello)
         if reason is not None:
             self._record_refusal(hello.name, reason, incoming=True)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
@@ -254,7 +255,9 @@ class PeerTransport(HeldTransport):
 
     def identify(self) -> pb.Hello:
         own = self._greet()
-        return pb.Hello(cluster_id=own.cluster_id, name=own.name, process=own.process)
+        return pb.Hello(
+            cluster_id=own.cluster_id, name=own.name, members=own.members, process=own.process, roster=own.roster
+        )
 
     def _is_superseded(self, link: _Link, hello: pb.Hello) -> bool:
         """Whether the peer has a newer stream. After its end, a peer whose clock was set back is accepted again."""

@@ -4,7 +4,8 @@ The member whose name sorts first generates the cluster id, once all configured 
 has ever belonged to a cluster. A member that lost its disk joins again when it has received a Hello from every other
 member. The candidates for which it may have voted are among them, so their highest term is at least as high as that
 of its lost votes. It votes again only after it has caught up with a leader, because it may have acknowledged entries
-that otherwise only a failed member has.
+that otherwise only a failed member has. A machine that replaces a member joins in the same way, once all others have
+saved the roster that contains it (roster.py).
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.storage.journal import write_atomically
+from tiflow.raft.storage.roster import Roster, propose
 
 FILE_NAME: Final = "identity.json"
 #: Marks the directories that tiflow can read. The format of the log cannot do that, because development versions
@@ -36,11 +38,20 @@ class Identity(Struct, frozen=True, kw_only=True):
     """The cluster and the member to which a data directory belongs."""
 
     cluster_id: str
-    name: str
-    members: tuple[str, ...]  #: sorted names of all members
+    name: str  #: the entry of this member in `members`
+    members: tuple[str, ...]  #: sorted entries of all members (roster.py); a single member has only its name
+    generations: Roster = {}  #: of the members that have replaced another
     may_vote: bool = True
     term_floor: int = 0  #: the member does not vote in terms up to this one
     origin: str = ""  #: id of the backup from which the members were restored; "": none
+
+    @property
+    def roster(self) -> Roster:
+        return {entry: self.generations.get(entry, 0) for entry in self.members}
+
+    def with_roster(self, roster: Mapping[str, int]) -> "Identity":
+        generations = {entry: number for entry, number in roster.items() if number}
+        return msgspec.structs.replace(self, members=tuple(sorted(roster)), generations=generations)
 
 
 class Hello(Protocol):
@@ -51,25 +62,34 @@ class Hello(Protocol):
     term: int
     origin: str
 
+    @property
+    def roster(self) -> Mapping[str, int]: ...
+
 
 def load_identity(directory: Path, *, name: str, members: tuple[str, ...]) -> Identity | None:
     """Return the identity in `directory`, or None if there is none. Raises FailedPrecondition if it belongs to
     another member."""
     identity = read_identity(directory)
-    if identity is None:
-        return None
-    if identity.name != name:
+    if identity is not None:
+        check_members(str(directory), identity, name=name, members=members)
+    return identity
+
+
+def check_members(directory: str, identity: Identity, *, name: str, members: tuple[str, ...]) -> None:
+    """Raise FailedPrecondition unless the settings have the saved members, or replace a minority of the others."""
+    is_same_size = len(members) == len(identity.members)
+    if is_same_size and identity.name != name:
         raise FailedPrecondition(
             f"{directory} belongs to master {identity.name}, this one is {name}; start it with its previous name and "
-            "addresses, or with another data-dir"
+            "address. A master that replaces another needs an empty data-dir"
         )
-    if identity.members != members:
+    kept = set(members) & set(identity.members)
+    if not is_same_size or 2 * len(kept) <= len(members):
         raise FailedPrecondition(
             f"{directory} was created for the members {', '.join(identity.members)}, but the configuration has "
-            f"{', '.join(members)}; the members of a cluster cannot change; `tiflow raft backup` and `restore` "
-            "move it to other members"
+            f"{', '.join(members)}; the number of masters cannot change, and a majority of them must stay as they "
+            "are. Replace one at a time, or move the cluster with `tiflow raft backup` and `restore`"
         )
-    return identity
 
 
 def read_identity(directory: Path) -> Identity | None:
@@ -119,23 +139,37 @@ def new_cluster_id(rng: Random) -> str:
     return f"{rng.getrandbits(64):016x}"
 
 
+def proposed_roster(name: str, members: tuple[str, ...], hellos: Mapping[str, Hello]) -> Roster:
+    """Return the roster that a new member proposes, or an empty one. `hellos` are those of the connected peers, by
+    entry."""
+    if set(hellos) != set(members) - {name}:
+        return {}
+    return propose(members, {entry: hello.roster for entry, hello in hellos.items() if hello.cluster_id})
+
+
 def form(name: str, members: tuple[str, ...], hellos: Mapping[str, Hello], rng: Random) -> Identity | None:
     """Return the identity of a new member, given the Hellos of the connected peers, or None if it has to wait."""
     if set(hellos) != set(members) - {name}:
         return None
-    formed = sorted((hello.cluster_id, hello.origin) for hello in hellos.values() if hello.cluster_id)
+    formed = [hello for hello in hellos.values() if hello.cluster_id]
     untouched = all(hello.fresh for hello in hellos.values())
-    if formed and untouched:  # the cluster is just being formed
-        return Identity(cluster_id=formed[0][0], name=name, members=members)
     if formed:
+        roster = proposed_roster(name, members, hellos)
+        if not all(_has_confirmed(hello, roster) for hello in formed):
+            return None
+        cluster_id, origin = min((hello.cluster_id, hello.origin) for hello in formed)
+        identity = Identity(cluster_id=cluster_id, name=name, members=members).with_roster(roster)
+        if untouched:  # the cluster is just being formed
+            return identity
         floor = max(hello.term for hello in hellos.values())
-        cluster_id, origin = formed[0]
-        return Identity(
-            cluster_id=cluster_id, name=name, members=members, may_vote=False, term_floor=floor, origin=origin
-        )
+        return msgspec.structs.replace(identity, may_vote=False, term_floor=floor, origin=origin)
     if untouched and name == members[0]:
         return Identity(cluster_id=new_cluster_id(rng), name=name, members=members)
     return None
+
+
+def _has_confirmed(hello: Hello, roster: Roster) -> bool:
+    return dict(hello.roster) == roster
 
 
 class DirectoryLock(contextlib.AbstractContextManager["DirectoryLock"]):

@@ -14,13 +14,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btiflow/raft/wire/raft.proto\x12\x0etiflow.raft.v1\"\x11\n\x0fIdentifyRequest\"\'\n\x07Process\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x10\n\x08location\x18\x02 \x01(\t\"R\n\x0cIntroduction\x12$\n\x05hello\x18\x01 \x01(\x0b\x32\x15.tiflow.raft.v1.Hello\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x0e\n\x06ticket\x18\x03 \x01(\x0c\"X\n\x05\x42\x61tch\x12$\n\x05hello\x18\x01 \x01(\x0b\x32\x15.tiflow.raft.v1.Hello\x12)\n\x08messages\x18\x02 \x03(\x0b\x32\x17.tiflow.raft.v1.Message\"\x94\x02\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0f\n\x07members\x18\x04 \x03(\t\x12\r\n\x05\x66resh\x18\x05 \x01(\x08\x12\x0c\n\x04term\x18\x07 \x01(\x04\x12\x0e\n\x06origin\x18\x08 \x01(\t\x12\x0e\n\x06\x66ormat\x18\t \x01(\r\x12\x17\n\x0fprotocol_oldest\x18\n \x01(\r\x12\x0f\n\x07session\x18\x06 \x01(\x04\x12(\n\x07process\x18\x0b \x01(\x0b\x32\x17.tiflow.raft.v1.Process\x12\x1a\n\x12\x61\x63knowledged_index\x18\x0c \x01(\x04\x12\x19\n\x11\x61\x63knowledged_term\x18\r \x01(\x04\"\xe5\x03\n\x07Message\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x10\n\x08\x64\x65lay_ms\x18\n \x01(\r\x12\x37\n\x0e\x61ppend_entries\x18\x02 \x01(\x0b\x32\x1d.tiflow.raft.v1.AppendEntriesH\x00\x12\x37\n\x0esnapshot_chunk\x18\x03 \x01(\x0b\x32\x1d.tiflow.raft.v1.SnapshotChunkH\x00\x12\x33\n\x0c\x61ppend_reply\x18\x04 \x01(\x0b\x32\x1b.tiflow.raft.v1.AppendReplyH\x00\x12\x33\n\x0cvote_request\x18\x05 \x01(\x0b\x32\x1b.tiflow.raft.v1.VoteRequestH\x00\x12/\n\nvote_reply\x18\x06 \x01(\x0b\x32\x19.tiflow.raft.v1.VoteReplyH\x00\x12:\n\x10pre_vote_request\x18\x07 \x01(\x0b\x32\x1e.tiflow.raft.v1.PreVoteRequestH\x00\x12\x36\n\x0epre_vote_reply\x18\x08 \x01(\x0b\x32\x1c.tiflow.raft.v1.PreVoteReplyH\x00\x12\x31\n\x0btimeout_now\x18\t \x01(\x0b\x32\x1a.tiflow.raft.v1.TimeoutNowH\x00\x42\x06\n\x04\x62ody\"\x84\x01\n\rAppendEntries\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x16\n\x0eprevious_index\x18\x03 \x01(\x04\x12\x15\n\rprevious_term\x18\x04 \x01(\x04\x12\x10\n\x08\x63ommands\x18\x05 \x03(\x0c\x12\r\n\x05terms\x18\x06 \x03(\x04\"o\n\rSnapshotChunk\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\x12\x0c\n\x04last\x18\x06 \x01(\x08\"i\n\x0b\x41ppendReply\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\x0f\n\x07success\x18\x02 \x01(\x08\x12\r\n\x05reset\x18\x03 \x01(\x08\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x17\n\x0fsnapshot_offset\x18\x05 \x01(\x04\"4\n\x0bVoteRequest\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\"\x0b\n\tVoteReply\"C\n\x0ePreVoteRequest\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\"+\n\x0cPreVoteReply\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0f\n\x07granted\x18\x02 \x01(\x08\"\x0c\n\nTimeoutNow2\xc8\x01\n\x04Raft\x12@\n\tIntroduce\x12\x15.tiflow.raft.v1.Hello\x1a\x1c.tiflow.raft.v1.Introduction\x12:\n\x06Stream\x12\x15.tiflow.raft.v1.Batch\x1a\x15.tiflow.raft.v1.Batch(\x01\x30\x01\x12\x42\n\x08Identify\x12\x1f.tiflow.raft.v1.IdentifyRequest\x1a\x15.tiflow.raft.v1.Hellob\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btiflow/raft/wire/raft.proto\x12\x0etiflow.raft.v1\"\x11\n\x0fIdentifyRequest\"\'\n\x07Process\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x10\n\x08location\x18\x02 \x01(\t\"R\n\x0cIntroduction\x12$\n\x05hello\x18\x01 \x01(\x0b\x32\x15.tiflow.raft.v1.Hello\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x0e\n\x06ticket\x18\x03 \x01(\x0c\"X\n\x05\x42\x61tch\x12$\n\x05hello\x18\x01 \x01(\x0b\x32\x15.tiflow.raft.v1.Hello\x12)\n\x08messages\x18\x02 \x03(\x0b\x32\x17.tiflow.raft.v1.Message\"\xf6\x02\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0f\n\x07members\x18\x04 \x03(\t\x12\r\n\x05\x66resh\x18\x05 \x01(\x08\x12\x0c\n\x04term\x18\x07 \x01(\x04\x12\x0e\n\x06origin\x18\x08 \x01(\t\x12\x0e\n\x06\x66ormat\x18\t \x01(\r\x12\x17\n\x0fprotocol_oldest\x18\n \x01(\r\x12\x0f\n\x07session\x18\x06 \x01(\x04\x12(\n\x07process\x18\x0b \x01(\x0b\x32\x17.tiflow.raft.v1.Process\x12\x1a\n\x12\x61\x63knowledged_index\x18\x0c \x01(\x04\x12\x19\n\x11\x61\x63knowledged_term\x18\r \x01(\x04\x12\x31\n\x06roster\x18\x0e \x03(\x0b\x32!.tiflow.raft.v1.Hello.RosterEntry\x1a-\n\x0bRosterEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xe5\x03\n\x07Message\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x10\n\x08\x64\x65lay_ms\x18\n \x01(\r\x12\x37\n\x0e\x61ppend_entries\x18\x02 \x01(\x0b\x32\x1d.tiflow.raft.v1.AppendEntriesH\x00\x12\x37\n\x0esnapshot_chunk\x18\x03 \x01(\x0b\x32\x1d.tiflow.raft.v1.SnapshotChunkH\x00\x12\x33\n\x0c\x61ppend_reply\x18\x04 \x01(\x0b\x32\x1b.tiflow.raft.v1.AppendReplyH\x00\x12\x33\n\x0cvote_request\x18\x05 \x01(\x0b\x32\x1b.tiflow.raft.v1.VoteRequestH\x00\x12/\n\nvote_reply\x18\x06 \x01(\x0b\x32\x19.tiflow.raft.v1.VoteReplyH\x00\x12:\n\x10pre_vote_request\x18\x07 \x01(\x0b\x32\x1e.tiflow.raft.v1.PreVoteRequestH\x00\x12\x36\n\x0epre_vote_reply\x18\x08 \x01(\x0b\x32\x1c.tiflow.raft.v1.PreVoteReplyH\x00\x12\x31\n\x0btimeout_now\x18\t \x01(\x0b\x32\x1a.tiflow.raft.v1.TimeoutNowH\x00\x42\x06\n\x04\x62ody\"\x84\x01\n\rAppendEntries\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x16\n\x0eprevious_index\x18\x03 \x01(\x04\x12\x15\n\rprevious_term\x18\x04 \x01(\x04\x12\x10\n\x08\x63ommands\x18\x05 \x03(\x0c\x12\r\n\x05terms\x18\x06 \x03(\x04\"o\n\rSnapshotChunk\x12\x14\n\x0c\x63ommit_index\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\x12\x0c\n\x04last\x18\x06 \x01(\x08\"i\n\x0b\x41ppendReply\x12\x12\n\nnext_index\x18\x01 \x01(\x04\x12\x0f\n\x07success\x18\x02 \x01(\x08\x12\r\n\x05reset\x18\x03 \x01(\x08\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x17\n\x0fsnapshot_offset\x18\x05 \x01(\x04\"4\n\x0bVoteRequest\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\"\x0b\n\tVoteReply\"C\n\x0ePreVoteRequest\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x11\n\tlast_term\x18\x03 \x01(\x04\"+\n\x0cPreVoteReply\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0f\n\x07granted\x18\x02 \x01(\x08\"\x0c\n\nTimeoutNow2\xc8\x01\n\x04Raft\x12@\n\tIntroduce\x12\x15.tiflow.raft.v1.Hello\x1a\x1c.tiflow.raft.v1.Introduction\x12:\n\x06Stream\x12\x15.tiflow.raft.v1.Batch\x1a\x15.tiflow.raft.v1.Batch(\x01\x30\x01\x12\x42\n\x08Identify\x12\x1f.tiflow.raft.v1.IdentifyRequest\x1a\x15.tiflow.raft.v1.Hellob\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tiflow.raft.wire.raft_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
+  _globals['_HELLO_ROSTERENTRY']._options = None
+  _globals['_HELLO_ROSTERENTRY']._serialized_options = b'8\001'
   _globals['_IDENTIFYREQUEST']._serialized_start=47
   _globals['_IDENTIFYREQUEST']._serialized_end=64
   _globals['_PROCESS']._serialized_start=66
@@ -30,25 +32,27 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_BATCH']._serialized_start=191
   _globals['_BATCH']._serialized_end=279
   _globals['_HELLO']._serialized_start=282
-  _globals['_HELLO']._serialized_end=558
-  _globals['_MESSAGE']._serialized_start=561
-  _globals['_MESSAGE']._serialized_end=1046
-  _globals['_APPENDENTRIES']._serialized_start=1049
-  _globals['_APPENDENTRIES']._serialized_end=1181
-  _globals['_SNAPSHOTCHUNK']._serialized_start=1183
-  _globals['_SNAPSHOTCHUNK']._serialized_end=1294
-  _globals['_APPENDREPLY']._serialized_start=1296
-  _globals['_APPENDREPLY']._serialized_end=1401
-  _globals['_VOTEREQUEST']._serialized_start=1403
-  _globals['_VOTEREQUEST']._serialized_end=1455
-  _globals['_VOTEREPLY']._serialized_start=1457
-  _globals['_VOTEREPLY']._serialized_end=1468
-  _globals['_PREVOTEREQUEST']._serialized_start=1470
-  _globals['_PREVOTEREQUEST']._serialized_end=1537
-  _globals['_PREVOTEREPLY']._serialized_start=1539
-  _globals['_PREVOTEREPLY']._serialized_end=1582
-  _globals['_TIMEOUTNOW']._serialized_start=1584
-  _globals['_TIMEOUTNOW']._serialized_end=1596
-  _globals['_RAFT']._serialized_start=1599
-  _globals['_RAFT']._serialized_end=1799
+  _globals['_HELLO']._serialized_end=656
+  _globals['_HELLO_ROSTERENTRY']._serialized_start=611
+  _globals['_HELLO_ROSTERENTRY']._serialized_end=656
+  _globals['_MESSAGE']._serialized_start=659
+  _globals['_MESSAGE']._serialized_end=1144
+  _globals['_APPENDENTRIES']._serialized_start=1147
+  _globals['_APPENDENTRIES']._serialized_end=1279
+  _globals['_SNAPSHOTCHUNK']._serialized_start=1281
+  _globals['_SNAPSHOTCHUNK']._serialized_end=1392
+  _globals['_APPENDREPLY']._serialized_start=1394
+  _globals['_APPENDREPLY']._serialized_end=1499
+  _globals['_VOTEREQUEST']._serialized_start=1501
+  _globals['_VOTEREQUEST']._serialized_end=1553
+  _globals['_VOTEREPLY']._serialized_start=1555
+  _globals['_VOTEREPLY']._serialized_end=1566
+  _globals['_PREVOTEREQUEST']._serialized_start=1568
+  _globals['_PREVOTEREQUEST']._serialized_end=1635
+  _globals['_PREVOTEREPLY']._serialized_start=1637
+  _globals['_PREVOTEREPLY']._serialized_end=1680
+  _globals['_TIMEOUTNOW']._serialized_start=1682
+  _globals['_TIMEOUTNOW']._serialized_end=1694
+  _globals['_RAFT']._serialized_start=1697
+  _globals['_RAFT']._serialized_end=1897
 # @@protoc_insertion_point(module_scope)

@@ -36,7 +36,14 @@ class Batch(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "cluster_id", "name", "members", "fresh", "term", "origin", "format", "protocol_oldest", "session", "process", "acknowledged_index", "acknowledged_term")
+    __slots__ = ("protocol", "cluster_id", "name", "members", "fresh", "term", "origin", "format", "protocol_oldest", "session", "process", "acknowledged_index", "acknowledged_term", "roster")
+    class RosterEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -50,6 +57,7 @@ class Hello(_message.Message):
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_INDEX_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_TERM_FIELD_NUMBER: _ClassVar[int]
+    ROSTER_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     cluster_id: str
     name: str
@@ -63,7 +71,8 @@ class Hello(_message.Message):
     process: Process
     acknowledged_index: int
     acknowledged_term: int
-    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., fresh: bool = ..., term: _Optional[int] = ..., origin: _Optional[str] = ..., format: _Optional[int] = ..., protocol_oldest: _Optional[int] = ..., session: _Optional[int] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., acknowledged_index: _Optional[int] = ..., acknowledged_term: _Optional[int] = ...) -> None: ...
+    roster: _containers.ScalarMap[str, int]
+    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., fresh: bool = ..., term: _Optional[int] = ..., origin: _Optional[str] = ..., format: _Optional[int] = ..., protocol_oldest: _Optional[int] = ..., session: _Optional[int] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., acknowledged_index: _Optional[int] = ..., acknowledged_term: _Optional[int] = ..., roster: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class Message(_message.Message):
     __slots__ = ("term", "delay_ms", "append_entries", "snapshot_chunk", "append_reply", "vote_request", "vote_reply", "pre_vote_request", "pre_vote_reply", "timeout_now")

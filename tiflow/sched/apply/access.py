@@ -45,6 +45,11 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
         )
     token = replace(token, created_at_ms=state.wall_ms)
     draft.access = replace(draft.access, tokens=(*kept, token))
+    if token.master:
+        others = set(command.masters) - {token.master}
+        for one in kept:
+            if one.master and one.master not in others and not one.revoked_at_ms:
+                revoke_token(draft, RevokeToken(one))
     return token
 
 

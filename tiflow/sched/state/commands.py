@@ -504,9 +504,11 @@ class AskOnce(Record, frozen=True, tag=29):
 
 
 class AddToken(Record, frozen=True, tag=47):
-    """Accept a token. Idempotent by its id."""
+    """Accept a token. Idempotent by its id. The token of a master revokes those of earlier machines: at its own
+    address, and at addresses that are not among `masters`."""
 
     token: AccessToken
+    masters: tuple[str, ...] = ()
 
 
 class RevokeToken(Record, frozen=True, tag=48):

@@ -397,6 +397,7 @@ class AccessToken(Record, frozen=True):
     revoked_at_ms: Millis = 0
     used_by: bytes = b""  #: digest of the key of the executor that has joined with it
     is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+    master: str = ""  #: address of the master that has it as its own token of an administrator
 
 
 class Secret(Record, frozen=True):
