@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tiflow.client.jobs import NO_ROWS
@@ -31,10 +31,8 @@ class JobHandle:
     """
 
     client: Client  #: client that submitted the job
-    id: str  #: job id
+    id: str  #: job id; `PROJECT:ID` if the job is not in the client's current project
     uid: int  #: unique number of the submission; a later job with the same id has another one
-    # whether this program submitted the job and has not asked for its results yet
-    _is_awaited: bool = field(default=False, compare=False, repr=False)
 
     def _ipython_display_(self) -> None:
         from tiflow.client import notebook
@@ -57,12 +55,7 @@ class JobHandle:
     def results(
         self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> Generator[Result, None, None]:
-        """Yield the result of each task as soon as it is available. See `Client.results`.
-
-        After you submit a job, the first call computes lost results again even if the job has ended.
-        """
-        rerun_lost = rerun_lost or self._is_awaited
-        object.__setattr__(self, "_is_awaited", False)
+        """Yield the result of each task as soon as it is available. See `Client.results`."""
         return self.client._results(
             self.id, self.uid, ordered=ordered, outcomes=outcomes, pickles=pickles, rerun_lost=rerun_lost
         )
@@ -81,19 +74,19 @@ class JobHandle:
 
     def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""
-        return self.client.cancel(self.id)
+        return self.client.cancel(self.id, uid=self.uid)
 
     def pause(self) -> JobInfo:
         """Stop placing tasks of the job. See `Client.pause`."""
-        return self.client.pause(self.id)
+        return self.client.pause(self.id, uid=self.uid)
 
     def resume(self) -> JobInfo:
         """Resume the paused job. See `Client.resume`."""
-        return self.client.resume(self.id)
+        return self.client.resume(self.id, uid=self.uid)
 
     def retry(self, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
         """Run the failed and canceled tasks again. See `Client.retry`."""
-        return self.client.retry(self.id, group=group, tasks=tasks)
+        return self.client.retry(self.id, group=group, tasks=tasks, uid=self.uid)
 
     def restart(self, member: str = "") -> JobInfo:
         """Restart the members of the long-running job. See `Client.restart`."""

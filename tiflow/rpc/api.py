@@ -136,7 +136,7 @@ class StartJob(Request[JobInfo], frozen=True):
 
 
 class SendSignal(Request[None], frozen=True):
-    right = Right(SUBMITTER, adds=True, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     name: Text
     data: bytes  #: as `calls.encode` returns it
@@ -212,7 +212,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id")
+    right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     group: Text = ""  #: only tasks of this group; "": all groups
@@ -223,7 +223,7 @@ class RetryJob(Request[JobInfo], frozen=True):
 class RestartJob(Request[JobInfo], frozen=True):
     """Start new attempts of the members of a framework job, which continue from their checkpoints."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id")
+    right = Right(SUBMITTER, job="id")
     id: Text
     token: Text
     member: Text = ""  #: `master` or the name of a worker; "": all members
@@ -251,7 +251,7 @@ class PostToMember(Request[MemberReply], frozen=True):
 class UpdateJob(Request[JobChange], frozen=True):
     """Change the description of the framework job `spec.id`."""
 
-    right = Right(SUBMITTER, adds=True, job="spec.id", spec="spec")
+    right = Right(SUBMITTER, job="spec.id", spec="spec")
     spec: JobSpec
 
 
@@ -333,16 +333,18 @@ class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
     limit: Count = 100
 
 
-class RerunLost(Request[JobInfo], frozen=True):
-    """Run a task again because its result was lost with its executor."""
+class RerunLost(Request[bool], frozen=True):
+    """Run a task again because its result is lost. Return whether a newer result row will follow. If not, the result
+    can be fetched again, or the job has ended."""
 
-    right = Right(SUBMITTER, unarchives=True, job="id", uid="uid")
+    right = Right(SUBMITTER, job="id", uid="uid")
     id: Text
     uid: Count
     row: Count
     index: Count
     missing: bool = False  #: whether the executor or the store answered that it does not have the result
     others_from: Count | None = None  #: first row from which on other results of the same executor are needed, too
+    is_retry: bool = False  #: whether the user has asked for it; only then does an ended job run again
 
 
 class ExplainJob(Request[tuple[Explanation, ...]], frozen=True):
@@ -378,7 +380,7 @@ class GetJobStory(Request[JobStory], frozen=True):
 
 
 class AddGroup(Request[PoolInfo], frozen=True):
-    right = Right(SUBMITTER, repeats=True, adds=True, uid="uid")
+    right = Right(SUBMITTER, repeats=True, uid="uid")
     uid: Count  #: uid of the job
     number: Count  #: consecutive number of the added group, from 1 on
     group: GroupSpec
@@ -446,9 +448,7 @@ class CheckpointOwner(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 #: an executor may use checkpoints, as it may call FindMember, only for an attempt that is placed on it now
-_CHECKPOINTS = Right(
-    SUBMITTER, also=(EXECUTOR, TASK), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid"
-)
+_CHECKPOINTS = Right(SUBMITTER, also=(EXECUTOR, TASK), repeats=True, job="holder.job_id", uid="holder.uid")
 
 
 class PutCheckpoint(Request[None], frozen=True):
@@ -486,7 +486,7 @@ class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
 
 
 class CreateSchedule(Request[ScheduleInfo], frozen=True):
-    right = Right(SUBMITTER, adds=True, schedule="name", spec="spec")
+    right = Right(SUBMITTER, schedule="name", spec="spec")
     name: Text
     spec: JobSpec  #: description of the runs; its id is ignored
     cron: Text
@@ -503,7 +503,7 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
 class UpdateSchedule(Request[ScheduleInfo], frozen=True):
     """Change a schedule, which keeps its runs. Fields that are None do not change. See `CreateSchedule`."""
 
-    right = Right(SUBMITTER, adds=True, schedule="name")  # its project cannot change
+    right = Right(SUBMITTER, schedule="name")  # its project cannot change
     name: Text
     token: Text
     job: JobSpec | None = None  #: with the default project, it gets that of the schedule
@@ -566,6 +566,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
     jobs_max: Count | None = None
     weight: Count | None = None
     data_bytes_max: Count | None = None  #: quota; 0: `data.quota` of the masters
+    memory_bytes_max: Count | None = None  #: quota; 0: a share of `metadata.memory-max` of the masters
 
 
 class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):
@@ -927,6 +928,7 @@ class RefusePlacement(Request[bool], frozen=True):
     right = Right(also=(EXECUTOR,))
     reads = True
     placement: Count
+    reason: Text = ""
 
 
 class ReportBlobs(Request[Orders], frozen=True):
@@ -935,13 +937,15 @@ class ReportBlobs(Request[Orders], frozen=True):
     right = Right(also=(EXECUTOR,))
     reads = True
     holder: Text
+    history: Name  #: to which the blobs belong; the leader of another history refuses the report
     series: Name  #: drawn for the first report, which begins with an empty store
     is_first: bool = False
     machine: Annotated[str, Meta(max_length=64)] = ""
-    added: Annotated[tuple[tuple[Key, Count], ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()  #: see `Orders`
+    added: Annotated[tuple[Key, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
     removed: Annotated[tuple[Key, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
     lacks_bytes: Count = 0  #: disk space that the holder needs
     is_leaving: bool = False
+    awaits_copies: bool = False  #: see `Orders.awaited_copies`
 
 
 class HolderRequest(Request[Reply], frozen=True):

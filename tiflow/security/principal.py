@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from tiflow.base.values import show
 from tiflow.errors import InvalidArgument, PermissionDenied
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
 
 MASTER, EXECUTOR, USER, TASK = "master", "executor", "user", "task"
@@ -16,6 +17,8 @@ UNVERIFIED: Final = "unverified"
 ROLES: Final = ("viewer", "submitter", "operator", "admin")  #: each includes those before it
 VIEWER, SUBMITTER, OPERATOR, ADMIN = ROLES
 METRICS, JOIN = "metrics", "join"  #: roles of tokens that have a single purpose
+#: the proof of an executor that asks for a new certificate. Its old certificate may have expired
+RENEWAL: Final = "renewable certificate"
 PROJECTS_MAX: Final = 32
 DEFAULT_CLUSTER: Final = "default"
 #: a name in the certificate of each master, by which callers recognize it. No real host has this name (RFC 6761)
@@ -33,6 +36,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
     proof_id: str = ""  #: id of the token, or serial number of the certificate
     issued_at_ms: int = 0  #: of the certificate, for revocations; masters sign with the time just after the last one
     expires_at_ms: int = 0  #: 0: never
+    key_id: str = ""  #: digest of the public key in the certificate
 
     def has_role(self, role: str) -> bool:
         """Whether it has one of ROLES, or a higher one."""
@@ -40,6 +44,13 @@ class Principal(Struct, frozen=True, cache_hash=True):
 
     def sees(self, project: str) -> bool:
         return not self.projects or project in self.projects
+
+    @property
+    def default_project(self) -> str:
+        """The default project if it may see that, or else its only project; "": it has several."""
+        if self.sees(DEFAULT_PROJECT):
+            return DEFAULT_PROJECT
+        return self.projects[0] if len(self.projects) == 1 else ""
 
     def check_sees(self, project: str, what: str) -> None:
         """Raise PermissionDenied unless `what`, which belongs to `project`, is in one of its projects."""
@@ -60,12 +71,19 @@ class Caller(Struct, frozen=True):
     peer: str = ""  #: its host
     timeout_s: float = float("inf")  #: time that it waits for the answer, in seconds
     forwarded: str = ""  #: name of the master that has sent the request; "": none
-    job_uid: int = 0  #: of the job whose project was checked, since its id may pass to another one; 0: no check
+    project: str = ""  #: the project that its environment or context has chosen; "": none
     accepts_stale: bool = False  #: whether a follower may answer from its own copy
 
     @property
     def name(self) -> str:
         return self.principal.name
+
+    @property
+    def current_project(self) -> str:
+        """The project that a job id or schedule name without a project refers to; "": the caller must name one."""
+        if self.project not in ("", DEFAULT_PROJECT):
+            return self.project
+        return self.principal.default_project
 
 
 STRANGER: Final = Principal("stranger", "")  #: a caller whose proof is missing or wrong

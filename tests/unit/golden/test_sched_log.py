@@ -84,6 +84,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
     UseToken,
+    WakeJobs,
     WriteCheckpoints,
     decode_entry,
     encode_entry,
@@ -127,7 +128,7 @@ from tiflow.spec.model import (
     Selector,
 )
 from tiflow.spec.record import Record
-from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Outcome, StepSpec
+from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head
 STORED = (Head, Job, Group, Placement, Ended, Retry, ResultRow, *(table.record for table in PLAIN_TABLES.values()))
@@ -264,7 +265,7 @@ class Recorder:
             self.seen[job.failure] += 1
 
     def run(self) -> None:
-        self.propose(SetFormat(FORMAT))
+        self.propose(SetFormat(FORMAT, "origin"))
         self.set_limits_and_restore()
         for number in range(4):
             self.register(number, boot=0)
@@ -294,7 +295,7 @@ class Recorder:
         self.use_tokens()
         self.use_follow_ups()
         self.use_durable_jobs()
-        self.propose(SetProject("large", data_bytes_max=1 << 40))
+        self.propose(SetProject("large", data_bytes_max=1 << 40, memory_bytes_max=1 << 30))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
             self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))
@@ -304,9 +305,10 @@ class Recorder:
         """Set other limits, and restore a job of a lost cluster."""
         limits = ClusterLimits(*(limit + 1 for limit in astuple(ClusterLimits())))
         restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
-        restored = replace(restored, reason="its steps are lost")
+        restored = replace(restored, reason="its steps are lost", key="0" * 32, failures_reported=1)
         submissions = RestoreJob("lost", 5, ended=(("token-ended", "ended", 3),))
-        self.propose(SetLimits(limits), RestoreJob("lost", 5), submissions, restored, MarkState())
+        first = RestoreJob("lost", 5, origin="first")
+        self.propose(SetLimits(limits), first, submissions, restored, MarkState(), PlaceTasks((), first_id=1 << 50))
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
         """Return a job with the fields that `submission` does not use."""
@@ -336,9 +338,9 @@ class Recorder:
             TaskEvent(placement.id, 2, 3, "failed", error="no such function", final=True),
         )
         self.propose(
-            BlockTasks(placement.id, (3,)),
+            BlockTasks(placement.id, (3,), stalled=True),
             TaskEvents(executor.uid, executor.incarnation, events),
-            RerunLost(job.uid, 0, 1, missing=True),
+            RerunLost(job.uid, 0, 1, missing=True, is_retry=True, by="ann"),
             RerunLost(job.uid, 0, 0, files_stop=2),
             PauseJob("rare", job.uid),
             ExpireExecutor(executor.uid, executor.incarnation, "it shut down", goodbye=True),
@@ -360,7 +362,7 @@ class Recorder:
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
-        self.propose(*(RegisterExecutor("uid-9", where, "e9", "h9:1", 1, location=where) for where in "ab"))
+        self.propose(*(RegisterExecutor("uid-9", at, "e9", "h9:1", 1, location=at, key_id="key") for at in "ab"))
         self.propose(NoteBuild(state.jobs["rare-now"].uid, "e9"))
         self.propose(CloseGroups(state.jobs["rare-now"].uid, "it cannot be planned"))
 
@@ -611,6 +613,7 @@ class Recorder:
         uid, on, own = state.jobs["durable"].uid, ("uid-6", state.revision), state.next_placement
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
+        calls = [replace(one, ordinal=one.number - 1) for one in calls]
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
             RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),
@@ -624,7 +627,9 @@ class Recorder:
             SendSignal("durable", 0, "two", "go", b"\x02"),
         ):
             self.propose(command, command)
-        self.propose(SuspendJob(own, ANY, state.steps.of(uid).order))
+        suspend = SuspendJob(own, ANY, state.steps.of(uid).order, Need(1, 2, 3, 4))
+        self.propose(suspend)
+        self.propose(WakeJobs((uid,)), suspend)
         self.propose(due_timers(state, self.now_ms) or EndTimers(()))
         for index in (0, 1):
             self.propose(PlaceTasks((Place(uid, "f-2", index, index + 1, 1, *on),)))

@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -66,6 +67,7 @@ class Ledger:
         self.steps: dict[int, Step] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
         self.count = 0  #: steps that the function has come to
+        self._counts: Counter[tuple[str, str]] = Counter()  #: the same by kind and name
         self._process = process
         self._order = 0
         self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
@@ -81,7 +83,9 @@ class Ledger:
     def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
         """Return the next step of the function. If another one was recorded, the job fails."""
         self.count += 1
-        spec = StepSpec(self.count, kind, name[:NAME_CHARS_MAX], digest, "" if kind == END else _line(), (), wait_ms)
+        name, line = name[:NAME_CHARS_MAX], "" if kind == END else _line()
+        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
+        self._counts[kind, name] += 1
         if self.count == max(1, self._recorded):
             self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)
@@ -103,15 +107,15 @@ class Ledger:
         )
 
     def send(self, **fields: Any) -> str:
-        """Send a `StepRequest`, and read all changes. If the job is full, wait for earlier steps first. Return the
+        """Send a `StepRequest`, and read all changes. If the job or its project is full, wait for room. Return the
         error if the id of a child is taken, and otherwise ""."""
         while (reply := ask(self._process, request := StepRequest(self._order, **fields))).error:
             if reply.is_taken:
                 return reply.error
             first = request.begin[0].number
-            if not any(number < first for number in self.running()):
+            if reply.need is None and not any(number < first for number in self.running()):
                 self._process.leave(_rejection(request, reply))
-            self.send(awaits=ANY, linger_ms=self.linger_ms)
+            self.send(awaits=ANY, linger_ms=self.linger_ms, need=reply.need)
         self._take(reply)
         while reply.more:
             self._take(reply := ask(self._process, StepRequest(self._order)))

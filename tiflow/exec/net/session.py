@@ -127,7 +127,7 @@ class Session:
         if author is not None and not _is_same_place(author, identity):
             self._old_journal = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
-        self._job_data = JobData(context, runner.workers)
+        self._job_data = JobData(context, runner.workers, runner.preparer.blobs.store)
         self._agent = context.agent
         self._rng = rng
         self._credentials = context.credentials
@@ -523,7 +523,8 @@ class Session:
             case "blocked":
                 self._check_term(message.blocked.term)
                 blocked = [(task.placement, task.index) for task in message.blocked.tasks]
-                self._runner.perform(self._agent.block(blocked, now()))
+                stalled = {task.placement for task in message.blocked.tasks if task.stalled}
+                self._runner.perform(self._agent.block(blocked, now(), stalled))
             case "step_answer":
                 self._runner.workers.step_calls.answer(message.step_answer)
             case "events_ack":

@@ -6,16 +6,29 @@ from math import inf
 from typing import Any
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
-from tiflow.rpc.api import METHODS
-from tiflow.rpc.server import AUTHORIZATION, FORWARDED, ON_BEHALF, STALE, USER, Connections, host_of, printable
+from tiflow.rpc.api import METHODS, IssueCertificate
+from tiflow.rpc.server import (
+    AUTHORIZATION,
+    FORWARDED,
+    ON_BEHALF,
+    PROJECT,
+    RENEWS,
+    STALE,
+    USER,
+    Connections,
+    host_of,
+    printable,
+)
 from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
-from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller, Principal
+from tiflow.security.principal import EXECUTOR, MASTER, RENEWAL, STRANGER, UNVERIFIED, Caller, Principal
 from tiflow.security.tls import Tls
+from tiflow.spec.rules import check_id
 
 REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller receives the reason
 
@@ -48,7 +61,9 @@ class GrpcGate:
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
         left_s = context.time_remaining()
         timeout_s = inf if left_s is None else max(0.0, left_s - REASON_S)
-        return Caller(principal, peer, timeout_s, forwarded, accepts_stale=STALE in metadata)
+        if project := metadata.get(PROJECT, ""):
+            check_id(PROJECT, project)
+        return Caller(principal, peer, timeout_s, forwarded, project, accepts_stale=STALE in metadata)
 
     async def _identify(
         self, method: str, context: Any, metadata: dict[str, Any], peer: str
@@ -61,6 +76,9 @@ class GrpcGate:
                 principal = await self.authenticator.authenticate(token, None, name or peer)
                 self.authenticator.remember(header, principal)
             elif connected := self.connections.identify(context, metadata):
+                principal = self.authenticator.check(connected)
+            elif self._tls and method == IssueCertificate.__name__ and RENEWS in metadata:
+                connected = _renewing_executor(self._tls, metadata[RENEWS])
                 principal = self.authenticator.check(connected)
             elif self._tls and method in METHODS and METHODS[method].right.joins:
                 if not self.is_joining_open():
@@ -99,6 +117,16 @@ class GrpcGate:
                 "insecure = false: the masters run with --insecure, so this executor would refuse their calls; "
                 "start the executor with --insecure, too"
             )
+
+
+def _renewing_executor(tls: Tls, proof: bytes) -> Principal:
+    """Return the owner of a certificate that may have expired. The leader decides whether it is still renewed."""
+    from tiflow.security.certificates import check_renewal
+
+    principal = tls.identify(check_renewal(proof))
+    if principal.kind != EXECUTOR:
+        raise Unauthenticated("only the certificate of an executor can be renewed")
+    return replace(principal, name=printable(principal.name), proof=RENEWAL)
 
 
 def _origin(data: bytes) -> tuple[Principal, str]:

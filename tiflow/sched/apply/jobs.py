@@ -7,7 +7,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.submissions import parse_token, repeated
 from tiflow.sched.apply.tasks import fresh_runs, unset_succeeded
 from tiflow.sched.state import bitsets
@@ -34,7 +34,9 @@ from tiflow.sched.state.model import (
     Submission,
     job_state,
 )
+from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, Millis
 
 Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
@@ -55,8 +57,12 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
         return existing
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
-    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
-    client, number = parse_token(token)
+    if isinstance(command, TriggerSchedule):  # the id of the run has the time of the request, so a repeat changes it
+        key = derive_key(state.origin, spec.project, "trigger", command.name, token)
+    else:
+        key = derive_key(state.origin, spec.project, "job", spec.id, token)
+    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms, key)
+    client, number = parse_token(token, job.id)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
 
@@ -65,17 +71,15 @@ def id_is_taken(job_id: str) -> AlreadyExists:
     return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job when it has ended")
 
 
-def check_room(state: Tables, job_id: str, spec_bytes: int) -> None:
-    """Raise ResourceExhausted if the state has no room for another job."""
-    if len(state.jobs) >= state.limits.jobs_max:
-        raise ResourceExhausted(
-            f"at most {state.limits.jobs_max} jobs can exist, apart from archived ones; wait until some have ended, "
-            "or submit many tasks as one job; `tiflow cluster status` shows whether the archive is available"
-        )
-    check_specs(state, f"job {job_id}", spec_bytes)
-
-
-def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job:
+def start_job(
+    draft: Draft,
+    spec: JobSpec,
+    spec_bytes: int,
+    token: str,
+    token_at_ms: Millis,
+    key: str,
+    level: Level = Level.SUBMITTED,
+) -> Job:
     """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
     raises."""
     state, limits = draft.state, draft.state.limits
@@ -90,8 +94,7 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
         raise FailedPrecondition(
             f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
         )
-    check_room(state, spec.id, spec_bytes)
-    check_quotas(state, spec)
+    check_job_fits(state, spec, JOB_BYTES + GROUP_BYTES * len(spec.groups) + spec_bytes, level)
     uid = state.revision
     job = Job(
         spec.id,
@@ -101,6 +104,7 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
         submitted_at_ms=state.wall_ms,
         mod_revision=uid,
         spec_bytes=spec_bytes,
+        key=key,
     )
     job = with_deadlines(job, state.now_ms)
     add_job(draft, job)
@@ -132,18 +136,6 @@ def new_groups(job: Job) -> Iterator[Group]:
     """Yield the groups of a new job in their initial state."""
     for position, group in enumerate(job.spec.groups):
         yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
-
-
-def check_specs(state: Tables, what: str, more_bytes: int) -> None:
-    """Raise ResourceExhausted, which names the limit and the remedy, if the specs of all jobs would become too large:
-    masters keep them in memory and in each snapshot. `what`: the new job, group or schedule, for the error."""
-    most = state.limits.specs_bytes_max
-    if state.spec_bytes + more_bytes > most:
-        raise ResourceExhausted(
-            f"{what}: its spec has {more_bytes} bytes, and the specs of all jobs, pools and schedules have "
-            f"{state.spec_bytes} (at most {most} in total); delete jobs that have ended, or remove them sooner "
-            "([metadata] retention); pass long lists of items as the URL of a file or in the result store"
-        )
 
 
 def cancel_job(draft: Draft, command: CancelJob) -> None:
@@ -219,16 +211,20 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
         raise InvalidArgument(
             f"index: task {command.index} has no successful result in row {command.row} of job {job.id}"
         )
+    if not may_rerun(job, command):
+        return
+    if job.ended_at_ms:
+        check_job_fits(state, job.spec)
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
     rerun = row.rerun_bits
     if command.files_stop:
         stop = max(command.index, min(command.files_stop, row.stop))
         missing = bitsets.mask(command.index, stop, row.start) & ~rerun
-        if missing and job.spec.on_lost_result == "rerun" and not job.closed:
+        if missing and job.spec.on_lost_result == "rerun":
             _run_again(draft, job, command.row, missing)
         return
-    if rerun & bit or job.closed:
+    if rerun & bit:
         return
     url = _urls(row)[command.index - row.start]
     if url is None:
@@ -236,7 +232,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     alive = executor is not None and executor.alive and executor.incarnation == row.incarnation
     if not command.missing and (alive or url):
         return  # the result can still be fetched
-    if job.spec.on_lost_result == "fail":
+    if job.spec.on_lost_result == "fail" and not command.is_retry:
         unset_succeeded(draft, (job.uid, row.group), command.index)
         draft.results[command.uid, command.row] = _with_rerun(row, rerun | bit)
         _log_lost_results(draft, job, row, bit, again=False)
@@ -251,6 +247,11 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
                 continue
             if bits := _lost_bits(other):
                 _run_again(draft, job, number, bits)
+
+
+def may_rerun(job: Job, command: RerunLost) -> bool:
+    """Whether a lost result can change the job. The outcome of an ended job is final, whoever reads its results."""
+    return not job.closed and (command.is_retry or not job.ended_at_ms)
 
 
 def runs_again(state: Tables, command: RerunLost) -> bool:
@@ -321,7 +322,7 @@ def _fail_after_loss(draft: Draft, job: Job, row: ResultRow, index: int) -> None
         ended_at_ms=draft.state.wall_ms,
     )
     draft.add_event(job.uid, JobEvent("failures", error))
-    close_job(draft, replace(job, failure=error, ended_at_ms=0, result_rows=job.result_rows + 1))
+    close_job(draft, replace(job, failure=error, result_rows=job.result_rows + 1))
 
 
 def close_job(draft: Draft, job: Job) -> None:

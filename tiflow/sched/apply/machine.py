@@ -58,7 +58,7 @@ from tiflow.sched.apply.schedules import (
     trigger_schedule,
 )
 from tiflow.sched.apply.settle import settle
-from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job
+from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
 from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
 from tiflow.sched.apply.unarchive import unarchive_job
 from tiflow.sched.state.commands import (
@@ -118,6 +118,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
     UseToken,
+    WakeJobs,
     WriteCheckpoints,
     decode_entry,
 )
@@ -216,6 +217,7 @@ def _check_known(format: int) -> None:
 
 def _set_format(draft: Draft, command: SetFormat) -> None:
     draft.format = max(draft.format, command.format)
+    draft.origin = draft.origin or command.origin
 
 
 def _set_limits(draft: Draft, command: SetLimits) -> None:
@@ -226,7 +228,8 @@ def _mark_state(draft: Draft, _command: MarkState) -> None:
     mark = Mark(draft.state.revision, draft.state.digest)
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
     if draft.histories and not (newest := draft.histories[-1]).id:
-        draft.histories = (*draft.histories[:-1], replace(newest, id=f"{draft.state.wall_ms:x}"))
+        newest = replace(newest, id=f"{draft.state.wall_ms:x}", first_placement=draft.next_placement)
+        draft.histories = (*draft.histories[:-1], newest)
 
 
 def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
@@ -317,4 +320,5 @@ HANDLERS: dict[type, Handler] = {
     SuspendJob: suspend_job,
     SendSignal: send_signal,
     EndTimers: end_timers,
+    WakeJobs: wake_jobs,
 }

@@ -18,6 +18,7 @@ from tiflow.sched.state.model import (
     Submission,
     job_state,
 )
+from tiflow.sched.state.quota import memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
@@ -43,7 +44,7 @@ def prunable(
     jobs: list[tuple[int, int]] = []
     work = 0
     ended_kept = ENDED_KEPT_MAX
-    if state.spec_bytes > state.limits.specs_bytes_max // 8:
+    if any(usage.memory_bytes > memory_quota(state, name) // 16 for name, usage in state.usage.items()):
         ended_kept = 0
     excess = max(len(state.jobs) - JOBS_KEPT_MAX, len(state.finished) - ended_kept)
     for uid in state.finished:
@@ -108,6 +109,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
                 "this cluster has jobs; only an empty cluster can take over the jobs of another one"
             )
         draft.restored_from, draft.revision = command.cluster_id, command.revision
+        draft.origin = command.origin
         draft.histories = History(command.cluster_id), History("", command.revision)
         return
     if state.restored_from != command.cluster_id:
@@ -128,6 +130,8 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         paused=command.paused,
         restore_note=command.reason,
         spec_bytes=command.spec_bytes,
+        key=command.key,
+        failures_reported=command.failures_reported,
     )
     add_job(draft, with_deadlines(job, state.now_ms), "restored")
     _restore_submission(draft, job.token, job.id, uid)
@@ -135,7 +139,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
 
 def _restore_submission(draft: Draft, token: str, job_id: str, uid: int) -> None:
     """Remember a submission to the lost cluster, so that its job does not run again if the client repeats it."""
-    client, number = parse_token(token)
+    client, number = parse_token(token, job_id)
     known = draft.submissions.get(client) or draft.state.submissions.get(client)
     if known is None or known.number <= number:
         draft.submissions[client] = Submission(client, number, job_id, uid, draft.state.now_ms)

@@ -41,8 +41,8 @@ from tiflow.spec.model import (
     Millis,
 )
 from tiflow.spec.record import Record, share_defaults
-from tiflow.spec.rules import Between, Id, Length, OneOf
-from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
+from tiflow.spec.rules import Between, Id, InProject, Length, OneOf
+from tiflow.spec.steps import NAME_CHARS_MAX, Need, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
 FORMAT: Final = 1
@@ -109,6 +109,8 @@ class RegisterExecutor(Record, frozen=True, tag=4):
     capacity: dict[str, int] = {}
     #: digest of the machine, its boot, and the lock of the data directory; "": unknown
     location: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
+    #: digest of the key in its certificate, by which it can renew the certificate after an outage; "": no TLS
+    key_id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
 
 
 class ExpireExecutor(Record, frozen=True, tag=5):
@@ -140,6 +142,7 @@ class PlaceTasks(Record, frozen=True, tag=6):
     places: tuple[Place, ...]
     job_id: str = ""  #: set if the same log entry submits the job (with `token`); the places then have uid 0
     token: str = ""
+    first_id: int = 0  #: no placement gets a lower id from now on, see `keys.first_fence`
 
 
 class TaskEvent(Record, frozen=True):
@@ -174,7 +177,8 @@ class TaskEvents(Record, frozen=True, tag=7):
 class RerunLost(Record, frozen=True, tag=8):
     """Handle the loss of a result whose executor is gone: the task runs again, or it fails together with its job,
     depending on `on_lost_result` of the job. Idempotent by `row`, the number of the result row. Ignored while that
-    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there."""
+    incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there.
+    Ignored for a job that has ended, unless it `is_retry`."""
 
     uid: int
     row: int
@@ -183,6 +187,8 @@ class RerunLost(Record, frozen=True, tag=8):
     others_from: int = -1  #: first row of other results of that executor whose tasks run again, too; -1: none
     #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
     files_stop: int = 0
+    is_retry: bool = False  #: whether a user has asked for the task to run again, and has not merely read its result
+    by: str = ""
 
 
 class PauseJob(Record, frozen=True, tag=9):
@@ -233,6 +239,7 @@ class SetProject(Record, frozen=True, tag=14):
     jobs_max: Quota = 0
     weight: Annotated[int, Between(1, WEIGHT_MAX)] = 1
     data_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
+    memory_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
 
 
 class DeleteProject(Record, frozen=True, tag=23):
@@ -245,7 +252,7 @@ class PutSchedule(Record, frozen=True, tag=15):
     """Create a schedule. Idempotent by `token`, which the client draws once per schedule: the same token returns the
     same schedule, and another token is rejected while the schedule exists."""
 
-    name: Annotated[Id, Length(1, SCHEDULE_NAME_CHARS_MAX)]
+    name: Annotated[str, InProject(SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
     cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a durable job: it never fires
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -341,6 +348,7 @@ class SetFormat(Record, frozen=True, tag=20):
     master that does not understand it stops. Idempotent: ignored if the format is lower than the current one."""
 
     format: int
+    origin: str = ""  #: see `State.origin`; ignored if the cluster has one
 
 
 class SetLimits(Record, frozen=True, tag=32):
@@ -460,6 +468,9 @@ class RestoreJob(Record, frozen=True, tag=26):
     reason: str = ""  #: why the job cannot simply continue; see `Job.restore_note`
     #: in further commands without `spec`: token, id and uid of jobs that have ended, the oldest first
     ended: tuple[tuple[str, str, int], ...] = ()
+    origin: str = ""  #: in the first command: `State.origin` of the lost cluster
+    key: str = ""  #: as in `Job`, like the next one
+    failures_reported: int = 0
 
 
 class StartWorkers(Record, frozen=True, tag=27):
@@ -492,6 +503,7 @@ class BlockTasks(Record, frozen=True, tag=31):
 
     placement: int
     tasks: tuple[int, ...]
+    stalled: bool = False  #: see `Placement`
 
 
 class AskOnce(Record, frozen=True, tag=29):
@@ -592,6 +604,13 @@ class SuspendJob(Record, frozen=True, tag=56):
     placement: int
     awaits: int
     after: int
+    need: Need | None = None
+
+
+class WakeJobs(Record, frozen=True, tag=66):
+    """Place the job masters of durable jobs again that have waited for room. Idempotent: others are ignored."""
+
+    uids: tuple[int, ...]
 
 
 class SendSignal(Record, frozen=True, tag=57):
@@ -666,6 +685,7 @@ AnyCommand: TypeAlias = (
     | SuspendJob
     | SendSignal
     | EndTimers
+    | WakeJobs
 )
 
 
