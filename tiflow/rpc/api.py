@@ -38,7 +38,7 @@ from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.events import EventBatch
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
@@ -889,6 +889,13 @@ class DeleteSecret(Request[None], frozen=True):
     name: Text
 
 
+class RotateSecretKey(Request[str], frozen=True):
+    """Encrypt all secrets with a new key, retire the other keys, and return the id of the new key. Each repetition
+    draws another key."""
+
+    right = Right(ADMIN)
+
+
 # ---- blobs; see `tiflow.store`
 
 
@@ -902,6 +909,26 @@ class KeepBlobs(Request[Kept], frozen=True):
     avoid: Annotated[tuple[Text, ...], Meta(max_length=100)] = ()  #: holders to which the client could not write
     result: ResultFile | None = None  #: has the content of the only blob
     only_lease: bool = False  #: whether the client no longer has the data
+
+
+class KeepResult(Request[Kept], frozen=True):
+    """Keep the durable result of a placed task as a blob, and bring it to two machines. Repeat it until the blob is
+    safe. Raises FailedPrecondition if the job no longer wants the result."""
+
+    right = Right(also=(EXECUTOR,), repeats=True)
+    placement: Count
+    blob: Blob
+
+
+class ReadResult(Request[bytes], frozen=True):
+    """Return the next PART_BYTES of a result that is a blob; b"" if no executor or master that runs has the blob."""
+
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count
+    row: Count
+    offset: Offset = 0
 
 
 class RenewLeases(Request[tuple[str, ...]], frozen=True):
@@ -997,7 +1024,9 @@ class CopyBlobs(HolderRequest[None], frozen=True):
 # ---- only between masters
 
 
-class WriteSecretKey(Request[None], frozen=True):
+class WriteSecretKey(Request[tuple[str, ...]], frozen=True):
+    """Store a key of the secrets, and return the ids of all keys of this master."""
+
     right = MASTERS_ONLY
     anywhere = True
     key: Digest

@@ -33,7 +33,8 @@ NOT_SENT |= {"PostToMember"}
 NOT_SENT |= {"FindOutputs"}  # it needs a placement
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
-NOT_SENT |= {"RefusePlacement"}  # only executors send it
+NOT_SENT |= {"RefusePlacement", "KeepResult"}  # only executors send them
+NOT_SENT |= {"ReadResult"}  # it needs a result from an executor
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]
@@ -204,7 +205,14 @@ def manage(ask: Ask) -> None:
         ask(request)
     for request in (api.PutSecret("default/s", "s"), api.DeleteSecret("default/s"), api.GetTicket(1, "e")):
         ask(request)
-    for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.CloseJoining):
+    for kind in (
+        api.GetCaller,
+        api.ListTokens,
+        api.ListSecrets,
+        api.RotateSecretKey,
+        api.ReadAudit,
+        api.CloseJoining,
+    ):
         ask(kind())
     for request in (api.InspectMaster(), api.InspectExecutors(), api.ReportMaster(), api.ReportExecutor("e1")):
         ask(request)

@@ -186,11 +186,11 @@ class FakeLeader(SessionsServicer):
 
 
 def assignment(placement: int, work: Work, start: int, stop: int, **fields: Any) -> pb.Assignment:
-    """Return an assignment. `fields`: fields of its group, or of the assignment itself."""
+    """Return an assignment from a batch. `fields`: fields of its group, or of the assignment itself."""
     group_fields = {
         name: fields.pop(name) for name in list(fields) if name in GroupSpec.__struct_fields__ and name != "items"
     }
-    spec = GroupSpec(**{"name": "g", "work": work, "grace_ms": 0, **group_fields})
+    spec = GroupSpec(**{"name": "g", "work": work, "count": max(2, stop), "grace_ms": 0, **group_fields})
     defaults = {"job_id": "j", "job_uid": placement, "attempt": 1}
     return pb.Assignment(placement=placement, start=start, stop=stop, group=msgpack.encode(spec), **defaults | fields)
 

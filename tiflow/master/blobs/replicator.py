@@ -301,7 +301,8 @@ class BlobReplicator:
             if began_s > self._due_s + self._config.lease.seconds / 2:
                 # this process was stopped, so clients could not renew their leases
                 self._settled_s = began_s + self._config.lease.seconds
-            for id in [id for id, lease in catalog.leases.items() if lease.until_s < began_s]:
+            placements = self._replica.state.placements
+            for id in [id for id, lease in catalog.leases.items() if lease.has_ended(began_s, placements)]:
                 catalog.end_lease(id, began_s)
             for holder in [
                 id for id, inventory in catalog.inventories.items() if inventory.seen_s < began_s - FORGET_S
