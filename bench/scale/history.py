@@ -90,6 +90,7 @@ def write(directories: dict[str, Path], jobs: int) -> None:
         for number in range(archived):
             _insert_copy(database, originals[bool(number % FAILED_EVERY)], number)
         database.execute("UPDATE extent SET size_bytes = (SELECT coalesce(sum(archived_bytes), 0) FROM jobs)")
+        database.execute("INSERT INTO project_sizes SELECT '', size_bytes FROM extent")
         database.executescript("PRAGMA journal_mode = WAL")
     for directory in others:
         shutil.copy(first / FILE_NAME, directory)

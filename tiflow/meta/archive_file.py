@@ -10,13 +10,17 @@ before the horizon of its source would miss removals, and must start again with 
 """
 
 import sqlite3
-from collections.abc import Container, Iterator, Sequence
+from collections import Counter
+from collections.abc import Container, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
 import sqlalchemy as sa
 from msgspec import Struct
 from msgspec.structs import asdict, replace
+from sqlalchemy.dialects.sqlite import insert
 
 from tiflow.meta import schema
 from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
@@ -44,6 +48,15 @@ EXTENT = sa.Table(
     sa.Column("size_bytes", sa.BigInteger, nullable=False),
     sa.Column("lost_at_ms", sa.BigInteger, nullable=False),
 )
+#: The sum of `JobRow.archived_bytes` for each project, which is named as in `_PROJECT`.
+PROJECT_SIZES = sa.Table(
+    "project_sizes",
+    OWN_TABLES,
+    sa.Column("project", sa.String, primary_key=True),
+    sa.Column("size_bytes", sa.BigInteger, nullable=False),
+)
+#: The project of a job, from its key; "" for the default project. Queries must spell it as the indexes do.
+_PROJECT = sa.literal_column("substr(id, 1, instr(id, ':') - 1)", sa.String)
 #: The blobs of each archived job (`JobRecord.blobs`). Rows are sorted by blob, because the leader reads them so.
 JOB_BLOBS = sa.Table(
     "job_blobs",
@@ -116,7 +129,7 @@ class ArchiveFile:
         uids = {record.uid for _, record in page.changes}
         with self._engine.begin() as connection:
             old = _extent(connection)
-            replaced_bytes = _size_of(connection, uids)
+            replaced = _sizes_of(connection, uids)
             write_records(connection, (record for _, record in page.changes))
             _write_blobs(connection, [record for _, record in page.changes])
             if page.changes:
@@ -124,7 +137,10 @@ class ArchiveFile:
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
                 _drop_changes_of_removed_jobs(connection, horizon)
-            size_bytes = old.size_bytes - replaced_bytes + _size_of(connection, uids)
+            growth = _sizes_of(connection, uids)
+            growth.subtract(replaced)
+            _add_to_projects(connection, growth)
+            size_bytes = old.size_bytes + growth.total()
             new = Extent(page.to, horizon, size_bytes, max(old.lost_at_ms, page.lost_at_ms))
             connection.execute(EXTENT.delete())
             connection.execute(EXTENT.insert(), asdict(new))
@@ -162,28 +178,32 @@ class ArchiveFile:
         """Return up to `limit` jobs that should expire, with their `mod_revision`, but none with a uid in `kept`.
 
         First come the jobs that ended before a time. While the remaining jobs are larger than `size_bytes_max`, the
-        succeeded jobs follow, and then all others. Within each class, the job that ended first expires first.
+        project that has the most bytes loses a job: a succeeded job if it has one. So no project can reduce the history
+        of another below an equal share. Within each class, the job that ended first expires first.
         """
         is_old = JOBS.c.ended_at_ms < ended_before_ms
         has_succeeded = JOBS.c.state == str(JobState.FINISHED)
-        names = ("id", "uid", "state", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
-        oldest_first = sa.select(*(JOBS.c[name] for name in names)).order_by(JOBS.c.ended_at_ms)
-        found: dict[ArchivedJob, int] = {}
-        with self._engine.connect() as connection:
+        with self._engine.connect() as connection, ExitStack() as stack:
             connection.exec_driver_sql("BEGIN")
-            excess_bytes = _extent(connection).size_bytes - size_bytes_max
-            for condition in (is_old, ~is_old & has_succeeded, ~is_old & ~has_succeeded):
-                with connection.execute(oldest_first.where(condition)) as rows:
-                    for row in rows:
-                        if len(found) == limit or (excess_bytes <= 0 and condition is not is_old):
-                            return found
-                        if row.uid not in kept:
-                            job = ArchivedJob(row.id, row.uid, row.state, row.submitted_at_ms, row.ended_at_ms)
-                            found[job] = row.mod_revision
-                            excess_bytes -= row.archived_bytes
-                if excess_bytes <= 0:
+            rows = list(islice(stack.enter_context(closing(_oldest_first(connection, kept, is_old))), limit))
+            sizes = Counter({project: size for project, size in connection.execute(sa.select(PROJECT_SIZES))})
+            for row in rows:
+                sizes[row.project] -= row.archived_bytes
+            queues: dict[str, Iterator[Any]] = {}
+            while sizes and len(rows) < limit and sizes.total() > size_bytes_max:
+                ((project, _),) = sizes.most_common(1)
+                if project not in queues:
+                    is_own = ~is_old & (project == _PROJECT)
+                    queue = _oldest_first(connection, kept, is_own & has_succeeded, is_own & ~has_succeeded)
+                    queues[project] = stack.enter_context(closing(queue))
+                if (row := next(queues[project], None)) is None:
                     break
-        return found
+                rows.append(row)
+                sizes[project] -= row.archived_bytes
+        return {
+            ArchivedJob(row.id, row.uid, row.state, row.submitted_at_ms, row.ended_at_ms): row.mod_revision
+            for row in rows
+        }
 
     def set_aside(self) -> None:
         """Rename the file, and begin an empty archive."""
@@ -201,11 +221,13 @@ class ArchiveFile:
             schema.ensure(self._engine)
             OWN_TABLES.create_all(self._engine)
             with self._engine.begin() as connection:
-                for columns in (("state", "uid"), ("state", "ended_at_ms"), ("ended_at_ms",)):
-                    name = "_and_".join(columns)
-                    connection.exec_driver_sql(
-                        f"CREATE INDEX IF NOT EXISTS jobs_by_{name} ON jobs ({', '.join(columns)})"
-                    )
+                for name, columns in (
+                    ("state", "state, uid"),
+                    ("end", "ended_at_ms"),
+                    ("project", f"{_PROJECT}, ended_at_ms"),
+                    ("project_and_state", f"{_PROJECT}, state, ended_at_ms"),
+                ):
+                    connection.exec_driver_sql(f"CREATE INDEX IF NOT EXISTS jobs_by_{name} ON jobs ({columns})")
             self._has_tables = True
 
 
@@ -214,9 +236,32 @@ def _extent(connection: sa.Connection) -> Extent:
     return Extent() if row is None else Extent(*row)
 
 
-def _size_of(connection: sa.Connection, uids: set[int]) -> int:
-    total = sa.select(sa.func.sum(JOBS.c.archived_bytes))
-    return sum(connection.scalar(total.where(JOBS.c.uid.in_(part))) or 0 for part in chunks(uids))
+def _sizes_of(connection: sa.Connection, uids: set[int]) -> Counter[str]:
+    """Return the bytes of these jobs by project."""
+    sizes = Counter[str]()
+    for part in chunks(uids):
+        for project, size in connection.execute(
+            sa.select(_PROJECT, JOBS.c.archived_bytes).where(JOBS.c.uid.in_(part))
+        ):
+            sizes[project] += size
+    return sizes
+
+
+def _add_to_projects(connection: sa.Connection, growth: Counter[str]) -> None:
+    for project, more_bytes in growth.items():
+        new = insert(PROJECT_SIZES).values(project=project, size_bytes=more_bytes)
+        total = {"size_bytes": PROJECT_SIZES.c.size_bytes + more_bytes}
+        connection.execute(new.on_conflict_do_update(index_elements=["project"], set_=total))
+    connection.execute(PROJECT_SIZES.delete().where(PROJECT_SIZES.c.size_bytes == 0))
+
+
+def _oldest_first(connection: sa.Connection, kept: Container[int], *conditions: Any) -> Generator[Any, None, None]:
+    """Yield the jobs that meet the first condition in the order of their ends, then those that meet the next one."""
+    names = ("id", "uid", "state", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
+    query = sa.select(_PROJECT.label("project"), *(JOBS.c[name] for name in names)).order_by(JOBS.c.ended_at_ms)
+    for condition in conditions:
+        with connection.execute(query.where(condition)) as rows:
+            yield from (row for row in rows if row.uid not in kept)
 
 
 def _write_blobs(connection: sa.Connection, records: Sequence[JobRecord]) -> None:

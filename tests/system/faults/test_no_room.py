@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -98,3 +99,35 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     assert [job.result() for job in jobs] == [value for _, value in jobs.values()]
     names = log.read_text().split()
     assert len(names) == len(set(names)) == 26
+
+
+def test_a_checkpoint_waits_for_room(new_cluster: NewCluster):
+    client = new_cluster(masters=1, executors=0, master_config=CONFIG).client()
+    client.projects.set("default", data_max="100KiB")
+    checkpoints = client.checkpoints(client.run_job("fake").id, attempt=1)
+
+    with ThreadPoolExecutor() as threads:
+        write = threads.submit(checkpoints.put, "state", bytes(200_000))
+        with pytest.raises(TimeoutError):
+            write.result(timeout=2)
+        client.projects.set("default", data_max="1MiB")
+        write.result()
+
+    assert eventually(lambda: client.projects.get("default").data_bytes) == 200_000
+
+
+def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_path):
+    full = tmp_path / "full"
+    full.touch()
+    patches = {"e1": FULL_DISK.format(path=str(full))}
+    client = new_cluster(masters=1, executors=1, master_config=CONFIG, patches=patches).client()
+
+    @tiflow.job
+    def measure(data: bytes) -> int:
+        return len(data)
+
+    job = submit(client, measure, (bytes(100_000),), {})
+    wait_for_reason(client, job.id, "cannot be fetched")
+    full.unlink()
+
+    assert job.result() == 100_000

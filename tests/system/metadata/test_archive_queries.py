@@ -23,12 +23,12 @@ FROM numbers
 """
 
 
-def record(uid, state="Finished"):
+def record(uid, state="Finished", prefix=""):
     """Return a job of 100 bytes that has ended at the time `uid`."""
     counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
     times = {"submitted_at_ms": 0, "ended_at_ms": uid, "mod_revision": uid}
     row = JobRow(
-        uid=uid, id=f"job-{uid}", state=state, type="command", spec=b"", archived_bytes=100, **counts, **times
+        uid=uid, id=f"{prefix}job-{uid}", state=state, type="command", spec=b"", archived_bytes=100, **counts, **times
     )
     return JobRecord(uid, row, body=b"body")
 
@@ -53,6 +53,17 @@ def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
         assert expirable(0, 400, kept={3}) == [5]
         assert expirable(9, 0, limit=2) == [1, 2]
         assert append(archive, record(1), JobRecord(2, deleted=True), JobRecord(9, deleted=True)).size_bytes == 400
+
+
+def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
+    with closing(ArchiveFile(tmp_path)) as archive:
+        append(archive, record(1), record(2), record(3, prefix="quiet:"))
+        append(archive, *(record(uid, "Failed", "busy:") for uid in range(4, 10)))
+
+        assert [job.uid for job in archive.expirable(0, 500, (), 9)] == [4, 5, 6, 7]
+        assert [job.uid for job in archive.expirable(0, 500, range(4, 10), 9)] == []
+        append(archive, *(JobRecord(uid, deleted=True) for uid in range(4, 10)))
+        assert [job.uid for job in archive.expirable(0, 200, (), 9)] == [1]
 
 
 def test_changes_of_removed_jobs_are_dropped_and_a_master_that_needs_them_notices(tmp_path, monkeypatch):
@@ -82,6 +93,7 @@ def test_no_query_reads_all_jobs(tmp_path):
         archive.write(Page(0, 1))
         with closing(sqlite3.connect(archive.path)) as connection, connection:
             connection.execute(FILL)
+            connection.execute("INSERT INTO project_sizes VALUES ('', ?)", (JOBS,))
         instructions: list[None] = []
 
         @sa.event.listens_for(archive._engine, "checkout")
@@ -98,7 +110,7 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert archive.history.archived("job-7") is None
         assert archive.history.archived_revisions([7]) == {7: 7}
         assert [job.uid for job in archive.expirable(3, JOBS, (), 9)] == [1, 2]
-        assert [job.uid for job in archive.expirable(0, -2, (), 9)] == [1, 2]
+        assert [job.uid for job in archive.expirable(0, JOBS - 2, (), 9)] == [1, 2]
 
         assert 0 < len(instructions) < JOBS
 
