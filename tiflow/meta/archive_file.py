@@ -178,15 +178,15 @@ class ArchiveFile:
         """Return up to `limit` jobs that should expire, with their `mod_revision`, but none with a uid in `kept`.
 
         First come the jobs that ended before a time. While the remaining jobs are larger than `size_bytes_max`, the
-        project that has the most bytes loses a job: a succeeded job if it has one. So no project can reduce the history
-        of another below an equal share. Within each class, the job that ended first expires first.
+        project that has the most bytes loses a job: a succeeded job if it has one. So no project can reduce the
+        history of another below an equal share. Within each class, the job that ended first expires first.
         """
         is_old = JOBS.c.ended_at_ms < ended_before_ms
         has_succeeded = JOBS.c.state == str(JobState.FINISHED)
         with self._engine.connect() as connection, ExitStack() as stack:
             connection.exec_driver_sql("BEGIN")
             rows = list(islice(stack.enter_context(closing(_oldest_first(connection, kept, is_old))), limit))
-            sizes = Counter({project: size for project, size in connection.execute(sa.select(PROJECT_SIZES))})
+            sizes = Counter[str](dict(connection.execute(sa.select(PROJECT_SIZES)).all()))
             for row in rows:
                 sizes[row.project] -= row.archived_bytes
             queues: dict[str, Iterator[Any]] = {}

@@ -125,7 +125,7 @@ class Faults:
         state = self._world.state
         low = {  # `checks.check` does not expect more than a limit allows
             "pool_groups_max": max([3, *map(len, state.group_names.values()), self._archived_groups]),
-            "jobs_max": len(state.jobs) + 1,
+            "memory_bytes_max": state.memory_bytes * (5 + state.revision % 4) // 4,  # around each `quota.Level`
             "step_groups_kept": 2,
             "job_steps_max": 12,
             "job_signals_max": 2,

@@ -28,7 +28,7 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
-from tiflow.sched.plan.duties import due, due_timers, next_due_ms, recalled
+from tiflow.sched.plan.duties import due, due_timers, due_wakes, next_due_ms, recalled
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
 from tiflow.sched.state import commands as c
@@ -168,7 +168,7 @@ class World:
         targets = {uid: room_max(state, one) for uid, one in state.executors.items() if one.alive}
         places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog)
         work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), places and c.PlaceTasks(tuple(places))]
-        self.proposed.extend((command, None) for command in work if command)
+        self.proposed.extend((command, None) for command in (*work, due_wakes(state)) if command)
 
     # ---- executors
 

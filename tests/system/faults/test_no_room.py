@@ -120,13 +120,15 @@ def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_pa
     full = tmp_path / "full"
     full.touch()
     patches = {"e1": FULL_DISK.format(path=str(full))}
-    client = new_cluster(masters=1, executors=1, master_config=CONFIG, patches=patches).client()
+    cluster = new_cluster(masters=1, executors=0, master_config=CONFIG, patches=patches)
+    client = cluster.client()
 
     @tiflow.job
     def measure(data: bytes) -> int:
         return len(data)
 
-    job = submit(client, measure, (bytes(100_000),), {})
+    job = submit(client, measure.options(), (bytes(100_000),), {})
+    cluster.add_executor("e1")
     wait_for_reason(client, job.id, "cannot be fetched")
     full.unlink()
 

@@ -18,7 +18,8 @@ JOBS = 20_000
 FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
-SELECT n, 'job-' || n, iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', 0, 0, 1, 1, 0, 0, 1, 1, n, n, 1, x''
+SELECT n, 'job-' || n, iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', '', 0,
+    0, 0, 1, 1, 0, 0, 1, 1, n, n, 1, x''
 FROM numbers
 """
 
