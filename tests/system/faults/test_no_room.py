@@ -119,8 +119,7 @@ def test_a_checkpoint_waits_for_room(new_cluster: NewCluster):
 def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_path):
     full = tmp_path / "full"
     full.touch()
-    patches = {"e1": FULL_DISK.format(path=str(full))}
-    cluster = new_cluster(masters=1, executors=0, master_config=CONFIG, patches=patches)
+    cluster = new_cluster(masters=1, executors=0, master_config=CONFIG)
     client = cluster.client()
 
     @tiflow.job
@@ -128,7 +127,9 @@ def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_pa
         return len(data)
 
     job = submit(client, measure.options(), (bytes(100_000),), {})
-    cluster.add_executor("e1")
+    cluster._add_executor("e1", 1, None, {})
+    cluster.patch("e1", FULL_DISK.format(path=str(full)))
+    cluster.restart("e1")
     wait_for_reason(client, job.id, "cannot be fetched")
     full.unlink()
 
