@@ -45,6 +45,7 @@ WRITES = {
     "DrainExecutor",
     "WriteValue",
     "KeepBlobs",
+    "KeepResult",
     "WriteBlobs",
     "ExpectBlobs",
     "CopyBlobs",

@@ -178,7 +178,8 @@ def test_the_blobs_of_a_restore_belong_to_the_first_history_that_opens_the_store
     assert files.open(["a", "b"]) == {key}
     assert files.open(["e"]) == set()
     assert histories_in(files.root) == {"b"}
-    assert Path(files.find(key)).read_bytes() == b"data"
+    assert [(found, path.read_bytes()) for found, path in files.intact_files(["b"])] == [(key, b"data")]
+    assert not list(files.intact_files(["e"]))
 
 
 @pytest.mark.usefixtures("no_linger")
