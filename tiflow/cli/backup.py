@@ -206,8 +206,7 @@ def restore(
 
     # checks the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
-    members = config.raft.peers or (config.name,)
-    itself = config.advertise_addr if config.raft.peers else config.name
+    itself, members = config.roster_entries()
     with ExitStack() as stack, _disk_errors(data_dir):
         paths = [stack.enter_context(_local_file(file)) for file in files]
         more = [stack.enter_context(_local_file(file)) for file in data_from]
@@ -216,7 +215,7 @@ def restore(
                 paths,
                 data_dir / "raft",
                 name=itself,
-                members=tuple(sorted(members)),
+                members=members,
                 allow_loss=allow_loss,
                 keys=keys,
                 data_from=more,
