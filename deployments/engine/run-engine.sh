@@ -28,7 +28,7 @@ FILE is relative to the current directory or to the root of the repository. For 
   ../run-engine.sh deploy ./deployments/engine/docker-compose/3m1e.yaml
 
 Environment variables: TIFLOW_DATA (directory for the Raft data; many systems empty the default at boot),
-TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, TIFLOW_MYSQL_PASSWORD, READY_S (seconds to wait).
+TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, READY_S (seconds to wait).
 USAGE
 }
 

@@ -1,6 +1,5 @@
 """`tiflow raft backup` for a stopped cluster, and `restore` for its backups and those of `tiflow cluster backup`."""
 
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -13,7 +12,7 @@ from tiflow.base.terminal import size
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.cli.paths import OutputPath
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument, redact
 
 if TYPE_CHECKING:
     from tiflow.master.archive.backup import Findings
@@ -139,7 +138,7 @@ def _local_file(source: str) -> Iterator[Path]:
             if not place.is_local:
                 place.files.get_file(path, str(file))
         except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
-            raise InvalidArgument(re.sub(r"://\S*@", "://***@", f"{source}: cannot be read: {error}")) from None
+            raise InvalidArgument(redact(f"{source}: cannot be read: {error}", source)) from None
         yield file
 
 
@@ -207,8 +206,7 @@ def restore(
 
     # checks the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
-    members = config.raft.peers or (config.name,)
-    itself = config.advertise_addr if config.raft.peers else config.name
+    itself, members = config.roster_entries()
     with ExitStack() as stack, _disk_errors(data_dir):
         paths = [stack.enter_context(_local_file(file)) for file in files]
         more = [stack.enter_context(_local_file(file)) for file in data_from]
@@ -217,7 +215,7 @@ def restore(
                 paths,
                 data_dir / "raft",
                 name=itself,
-                members=tuple(sorted(members)),
+                members=members,
                 allow_loss=allow_loss,
                 keys=keys,
                 data_from=more,

@@ -13,7 +13,7 @@ from tiflow.cli.output import print_data, print_table
 @click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
 @click.option(
     "--peers",
-    metavar="HOST:PORT,...",
+    metavar="[NAME=]HOST:PORT,...",
     multiple=True,
     help="Advertise addresses of all masters, including this one. Default: a single master.",
 )
@@ -85,6 +85,10 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
 
     prepare_grpc()
     with importing():
+        from tiflow.exec.boxes.confinement import hide_from_tasks
         from tiflow.master.main import run
 
-    return run(settings, restore=restore_from_metadata)
+    def hide(paths: list[str]) -> None:
+        hide_from_tasks([*paths, config or ""])
+
+    return run(settings, hide_from_tasks=hide, restore=restore_from_metadata)

@@ -53,14 +53,16 @@ def token() -> None:
 @click.argument("name")
 @click.option("--role", required=True, type=ROLE, help="See `tiflow token --help`.")
 @projects_option
-@click.option("--ttl", metavar="DURATION", help="Time after which it expires, such as 720h. Default: never.")
-def create(name: str, role: str, projects: tuple[str, ...], ttl: str | None) -> None:
+@click.option(
+    "--ttl", default="90d", metavar="DURATION", help='Time after which it expires, or "never". Default: 90d.'
+)
+def create(name: str, role: str, projects: tuple[str, ...], ttl: str) -> None:
     """Print a new token for the person or program NAME. It cannot be shown again.
 
     \b
     Example: tiflow token create nightly --role submitter --project research --ttl 720h
     """
-    ttl_s = None if ttl is None else ttl_seconds(ttl)
+    ttl_s = None if ttl == "never" else ttl_seconds(ttl)
     print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
 
 

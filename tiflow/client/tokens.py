@@ -8,7 +8,7 @@ from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import JOIN
-from tiflow.security.tokens import ID, TokenInfo, new_token, parse
+from tiflow.security.tokens import DEFAULT_TTL_S, ID, TokenInfo, new_token, parse
 
 
 class Tokens:
@@ -22,7 +22,9 @@ class Tokens:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
 
-    def create(self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = None) -> str:
+    def create(
+        self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = DEFAULT_TTL_S
+    ) -> str:
         """Return a new token. It cannot be read again, because the masters get only a digest of it.
 
         With TLS, the token carries the fingerprint of the CA, so its holder needs no `ca_path`.
@@ -31,7 +33,7 @@ class Tokens:
             name: Name of its user, for the history of jobs and the audit log.
             role: viewer, submitter, operator, admin, or metrics.
             projects: Projects to which the role is limited. Default: all.
-            ttl_s: Time after which it expires. Default: never.
+            ttl_s: Time after which it expires. Default: 90 days. None: never.
 
         Raises:
             InvalidArgument: An argument is invalid.

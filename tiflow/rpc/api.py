@@ -18,7 +18,7 @@ from tiflow.errors import Internal, InvalidArgument
 from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
-from tiflow.security.tokens import TokenInfo
+from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.blobs import (
     BLOBS_PER_REQUEST,
@@ -602,7 +602,7 @@ class ReadExecutor(Request[bytes], frozen=True):
 
 
 class GetResultStore(Request[str], frozen=True):
-    """Return the URL of the shared store from which clients may read results; "" if there is none."""
+    """Return the redacted URL of the shared store from which clients may read results; "" if there is none."""
 
     right = Right(VIEWER)
     reads = True
@@ -756,7 +756,7 @@ class CreateToken(Request[TokenInfo], frozen=True):
     name: Text
     role: Text
     projects: tuple[Text, ...] = ()
-    ttl_ms: Annotated[Millis, Meta(ge=0, le=TTL_MS_MAX)] = 0  #: 0: it never expires
+    ttl_ms: Annotated[Millis, Meta(ge=0, le=TTL_MS_MAX)] = DEFAULT_TTL_S * 1_000  #: 0: it never expires
 
 
 class ListTokens(Request[tuple[TokenInfo, ...]], frozen=True):
@@ -1055,6 +1055,7 @@ class ShareToken(Request[None], frozen=True):
     right = MASTERS_ONLY
     id: TokenId
     digest: Digest
+    address: Text  #: of that master
 
 
 class ReadArchive(Request[bytes], frozen=True):

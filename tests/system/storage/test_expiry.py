@@ -3,6 +3,7 @@
 import sqlite3
 from contextlib import closing
 
+import pymysql
 import pytest
 
 import tiflow
@@ -65,10 +66,14 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     assert [job.state for job in client.list() if job.id == "failed"] == ["Finished"], "only the older job matches"
     newer = client.run_command(["true"], id="large")
     newer.wait(timeout_s=30)
-    newer.delete()
-    with pytest.raises(tiflow.NotFound):
-        newer.delete()  # a repeated deletion must not hit the older job
-    assert client.get("large").state == "Canceled"
+    row = f"SELECT uid FROM added_later.jobs WHERE uid = {newer.uid} AND state = 'Finished'"
+    eventually(lambda: mysql.execute(row))
+    with pymysql.connect(user="root", unix_socket=str(mysql.socket_path)) as locker:
+        locker.cursor().execute(f"{row} FOR UPDATE")  # the database learns of the deletion late
+        newer.delete()
+        with pytest.raises(tiflow.NotFound):
+            newer.delete()  # a repeated deletion must not hit the older job
+        assert client.get("large").state == "Canceled"
     client.delete("succeeded")
     with pytest.raises(tiflow.NotFound):
         client.get("succeeded")

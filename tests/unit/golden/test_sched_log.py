@@ -558,6 +558,8 @@ class Recorder:
             replace(old, id="file", is_in_file=True, is_deleted=True),
         )
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
+        first, second = (AccessToken(id, b"4", "admin", "admin", master=f"{id}:1") for id in ("first", "second"))
+        self.propose(AddToken(first, ("first:1",)), AddToken(second, ("second:1",)))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
         self.propose(RevokeCertificates("e7", ("new",)))
         joiner = AdmitExecutor(JoinedExecutor("stranger", "10.0.0.8", b"key"))

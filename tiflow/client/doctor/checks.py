@@ -7,13 +7,13 @@ from tiflow.client.doctor import host_checks
 from tiflow.client.doctor.facts import Facts
 from tiflow.client.doctor.host_checks import time_left
 from tiflow.client.doctor.results import CLIENT, EXECUTOR, MASTER, Result, group
+from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec.diagnosis import FAIL, OK, UNKNOWN, WARN, Finding
 from tiflow.spec.executors import by_name
 from tiflow.spec.health import diagnose
 from tiflow.spec.upgrade import obstacles
 
 BEHIND_MAX = 10_000  #: entries, as in the alerts
-TOKEN_WARN_MS = 86_400_000
 GONE_WARN_MS = 3_600_000
 
 
@@ -64,7 +64,7 @@ def credentials(facts: Facts) -> Iterator[Result]:
         left_ms = caller.expires_at_ms - facts.now_ms
         has_end = caller.proof == "token" and caller.expires_at_ms > 0
         text += f"; the token expires in {time_left(left_ms)}" if has_end else ""
-        status = WARN if has_end and left_ms < TOKEN_WARN_MS else OK
+        status = WARN if has_end and left_ms < EXPIRY_WARNING_MS else OK
         yield Result("credentials", status, text, "get a new one from `tiflow token create`", CLIENT)
 
 
@@ -90,7 +90,7 @@ def peers(facts: Facts) -> Iterator[Result]:
     followers = {peer.name: peer for master in facts.masters if master.role == "leader" for peer in master.peers}
     own_errors = {one.address: one.error for one in facts.contacts}
     for master in facts.masters if len(facts.masters) > 1 else ():
-        name, peer = names[master.address], followers.get(master.address)
+        name, peer = names[master.address], followers.get(master.address) or followers.get(master.name)
         cut_off = [
             one.own.name
             for one in facts.contacts

@@ -12,6 +12,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
 from tiflow.security.principal import (
+    ADMIN,
     EXECUTOR,
     JOIN,
     MASTER,
@@ -227,10 +228,14 @@ def _has_any(row: Placement, bits: int, start: int, stop: int) -> bool:
 
 
 def wrong_token() -> Unauthenticated:
-    return Unauthenticated("the token is wrong, too old, or for another cluster; ask an administrator for a new one")
+    return Unauthenticated(
+        "the token is wrong, has ended, or is for another cluster; ask an administrator for a new one"
+    )
 
 
 def _has_ended(principal: Principal, how: str) -> str:
     joins = principal.kind == EXECUTOR or principal.role == JOIN
     remedy = "join with a new token from `tiflow executor token`" if joins else "ask an administrator for a new one"
+    if principal.role == ADMIN:
+        remedy += ", or use the file admin-token in the data directory of a master, which never expires"
     return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; {remedy}"

@@ -406,6 +406,7 @@ class AccessToken(Record, frozen=True):
     #: whether it was deleted with its only project. It stays for a while as a revoked token, so that its streams end
     is_deleted: bool = False
     authority: str = ""  #: fingerprint of the CA, with which the text of the token ends; "": none, or unknown
+    master: str = ""  #: address of the master that has it as its own token of an administrator
 
 
 class Secret(Record, frozen=True):
