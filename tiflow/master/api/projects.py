@@ -77,7 +77,8 @@ class ProjectService:
             raise Unavailable("this master is no longer the leader; try again")
         in_state = [(state.job_ids[uid], uid) for summary in state.summaries((project,)) for uid in summary.states]
         await self._delete(in_state, caller)
-        await self._delete_stored(archive, project, caller)
+        if archive.has_jobs:
+            await self._delete_stored(archive, project, caller)
         if archive.mirror_of_expired is not None:
             await self._delete_stored(archive.mirror_of_expired, project, caller)
         # the state reserves the ids of archived jobs, even if the archive has lost them
