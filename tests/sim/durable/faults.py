@@ -7,11 +7,10 @@ from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import EXECUTORS, Session, World
 from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.step_retry import repeated_steps
-from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.state import commands as c
 from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import Job
-from tiflow.sched.state.snapshot import decode_state, encode_state
+from tiflow.sched.state.snapshot import encode_state
 from tiflow.spec.model import DEFAULT_PROJECT
 
 #: methods of `Faults`, and the highest probability of each per event
@@ -36,9 +35,7 @@ RATES = {
 class Faults:
     def __init__(self, world: World) -> None:
         self._world, self._rng = world, world.rng
-        self._archive: dict[int, bytes] = {}  #: by job uid
         self._archived_groups = 0  #: the most that an archived job has
-        self._signals: list[c.SendSignal] = []
 
     def _job(self, *, has_ended: bool = False, is_root: bool = False) -> list[Job]:
         """Return a random job, or none."""
@@ -85,7 +82,9 @@ class Faults:
                 self._world.apply(c.PauseJob(job.id))
 
     def _resume(self) -> list[object]:
-        return [self._world.apply(c.ResumeJob(job.id)) for job in list(self._world.state.jobs.values()) if job.paused]
+        """Children that a rebuild has paused are left to their parents."""
+        paused = [job for job in self._world.state.jobs.values() if job.paused and not job.restore_note]
+        return [self._world.apply(c.ResumeJob(job.id)) for job in paused]
 
     def drain(self) -> None:
         if not self._undrain():
@@ -102,11 +101,14 @@ class Faults:
     def retry(self, uid: int = 0) -> None:
         """As in `Service.retry_job`."""
         world = self._world
+        if not world.roots:
+            return
         uids = [uid or self._rng.choice(world.roots)]
         for one in uids:
             if one not in world.state.job_ids:
-                for command in unarchive_commands(decode_state(self._archive[one]), ()):
-                    world.apply(command)
+                if one not in world.archive:  # it has expired
+                    continue
+                world.archive.return_job(one)
                 if one not in world.state.job_ids:  # there is no room
                     return
                 world.model.counts["unarchived"] += 1
@@ -118,7 +120,7 @@ class Faults:
         state = self._world.state
         for job in self._job(has_ended=True):
             self._archived_groups = max(self._archived_groups, len(state.group_names[job.uid]))
-            self._archive[job.uid] = b"".join(encode_state(archive_of(state, job)))
+            self._world.archive[job.uid] = b"".join(encode_state(archive_of(state, job)))
             self._world.apply(c.PruneJobs(state.revision, ((job.uid, job.mod_revision),)))
 
     def limit(self) -> None:
@@ -135,12 +137,12 @@ class Faults:
         self._world.apply(c.SetProject(DEFAULT_PROJECT, *(self._rng.choice((0, 0, most)) for most in (1, 4, 4))))
 
     def signal(self) -> None:
-        if self._signals and self._rng.random() < 0.3:
-            self._world.apply(self._rng.choice(self._signals))
+        if self._world.signals and self._rng.random() < 0.3:
+            self._world.apply(self._rng.choice(self._world.signals))
             return
         for job in self._job():
             command = self._world.signal(job, self._rng.choice(SIGNALS))
-            self._signals += [command] * (command.token in self._world.state.steps.of(job.uid).signals)
+            self._world.signals += [command] * (command.token in self._world.state.steps.of(job.uid).signals)
 
     def pass_time(self) -> None:
         self._world.clock.now += self._rng.choice((0.001, 0.02, 0.06, 2))

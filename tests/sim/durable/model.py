@@ -2,10 +2,12 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from copy import copy
 from random import Random
 from typing import Any
 
 from msgspec import Struct, msgpack
+from msgspec.structs import astuple
 
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
@@ -29,6 +31,12 @@ class KnownJob(Struct):
     strays: bool = False  #: whether its replays differ from now on
     was_canceled: bool = False  #: by a user
     known_at_end: int = 0  #: the last `Step.order` that the function can have seen before it has ended
+    identity: str = ""  #: of a submitted job: the cluster and the request, as the clients know them
+
+    def copy(self) -> "KnownJob":
+        job = KnownJob(*map(copy, astuple(self)))
+        job.signals = {name: list(values) for name, values in self.signals.items()}
+        return job
 
 
 class Model:
@@ -39,7 +47,11 @@ class Model:
         self.counts: Counter[str] = Counter()
         self.failure_rate = 0.0
         self._rng, self._state, self._blobs = rng, state, blobs
-        self._keys: dict[str, tuple[int, int]] = {}
+        # What other systems remember, which no restore takes back. An effect is named by its program.
+        self._effects: dict[str, str] = {}  #: by key
+        self._keys: dict[str, str] = {}  #: by effect
+        self._fences: dict[str, int] = {}  #: by effect: the highest one
+        self._highest_fence = 0
         self._violation = ""
 
     def violate(self, text: str) -> None:
@@ -55,7 +67,7 @@ class Model:
 
     # ---- what processes do
 
-    def effect(self, process: Process, step: CurrentStep) -> tuple[tuple[int, ...], bool]:
+    def effect(self, process: Process, step: CurrentStep, name: str) -> tuple[tuple[int, ...], bool]:
         """Return a new value, and whether the step fails."""
         job, number, placement = (
             self.jobs[process.uid],
@@ -63,15 +75,23 @@ class Model:
             self._state().placements.get(process.placement.id),
         )
         self.require((number, step.attempt) not in job.effects, "two effects in one attempt", process, step)
-        owner = self._keys.setdefault(step.key, (process.uid, number))
-        self.require(owner == (process.uid, number), "two steps have one key", step, owner)
+        self.counts["effects after a loss"] += name in self._keys and number not in job.attempts
+        self.require(self._effects.setdefault(step.key, name) == name, "two effects have one key", step, name)
+        self.require(self._keys.setdefault(name, step.key) == step.key, "an effect has two keys", step, name)
         if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
             self.require(number not in job.ended, "a recorded step runs again", process, step)
             self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
+            self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)
+        self._fences[name] = max(step.fence, self._fences.get(name, 0))
         self.counts["repeated effects" if number in job.attempts else "effects"] += 1
         job.attempts[number] = max(step.attempt, job.attempts.get(number, 0))
         value = job.effects[number, step.attempt] = process.uid, number, step.attempt, self._rng.getrandbits(32)
         return value, self._rng.random() < self.failure_rate
+
+    def check_start(self, fence: int) -> None:
+        """Tasks are sent to an executor. Their fence must also lock out other jobs, such as one with the same id."""
+        self.require(self._highest_fence < fence < 1 << 53, "a fence goes back", fence, self._highest_fence)
+        self._highest_fence = fence
 
     def check_value(self, process: Process, value: tuple[Any, ...]) -> None:
         job, number = self.jobs[value[0]], value[1]
@@ -135,6 +155,8 @@ class Model:
         self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
         if step.child_uid and outcome.error == f"job {step.child_id} was canceled":
             self.require(self.jobs[step.child_uid].was_canceled, "a step fails that no user has canceled", step)
+        unclaimed = [one.id for one in state.jobs.values() if one.restore_note and one.id in outcome.error]
+        self.require(not unclaimed, "a child is not adopted after a rebuild", step)
         if spec.wait_ms and not outcome.data:
             self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
         if spec.kind == SIGNAL and outcome.error:

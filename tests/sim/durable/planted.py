@@ -1,14 +1,18 @@
 """Planted bugs in durable jobs; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.client.durable import entry
+from tiflow.client.durable import entry, perform
 from tiflow.client.durable.ledger import Ledger
 from tiflow.client.durable.replay import Replay
-from tiflow.sched.apply import jobs, step_retry, steps, unarchive
+from tiflow.master.archive import takeover
+from tiflow.master.leader import dispatch
+from tiflow.sched.apply import jobs, step_retry, steps, tasks, unarchive
 from tiflow.sched.state import snapshot
 
 _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}
+_RESTORES = {"back_up": 0.02, "restore": 0.01}
+_REBUILDS = {"rebuild": 0.01}
 PLANTS = {
     "outcome-replaced": Plant(
         (Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),),
@@ -69,7 +73,7 @@ PLANTS = {
         (Edit(Replay, "_kept_failures", "if number in kept", "if False"),), changes=_RETRIES, seeds=(13, 129)
     ),
     "cancel-after-retry": Plant(
-        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(10, 21)
+        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(6,)
     ),
     "signals-not-unarchived": Plant(
         (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),
@@ -80,5 +84,41 @@ PLANTS = {
         (Edit(snapshot, "_load_signals", "state.steps.write_signal(uid, signal)", "pass"),),
         changes={"snapshot": 0.02, "signal": 0.02},
         seeds=(0, 1),
+    ),
+    "child-key-from-revision": Plant(
+        (Edit(steps, "_begin_child", "parent.key, step.path", "parent.key, draft.state.revision"),),
+        changes=_RESTORES,
+        seeds=(2,),
+    ),
+    "key-from-submission-time": Plant(
+        (Edit(jobs, "submit_once", '"job", spec.id, token', '"job", spec.id, token, state.wall_ms'),),
+        changes=_RESTORES,
+        seeds=(1,),
+    ),
+    "key-from-step-number": Plant((Edit(perform, "perform", "attempt.job_key, path", "attempt.job_key, number"),)),
+    "key-without-token": Plant(
+        (Edit(jobs, "submit_once", '"job", spec.id, token', '"job", spec.id'),),
+        changes={"reuse_id": 0.1},
+        seeds=(0,),
+    ),
+    "key-without-origin": Plant(
+        (Edit(jobs, "submit_once", 'state.origin, spec.project, "job"', 'spec.project, "job"'),),
+        changes={"start_empty": 0.01},
+        seeds=(0,),
+    ),
+    "rebuild-drops-keys": Plant(
+        (Edit(takeover, "restore_command", "key=row.job_key", "key=row.id"),), changes=_REBUILDS, seeds=(0,)
+    ),
+    "child-not-adopted": Plant(
+        (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(0,)
+    ),
+    "fence-from-attempt": Plant(
+        (Edit(perform, "perform", "attempt.fence", "attempt.number"),), changes=_RESTORES, seeds=(0,)
+    ),
+    "fence-without-clock": Plant(
+        (Edit(tasks, "place_tasks", "command.first_id", "0"),), changes=_RESTORES, seeds=(0,)
+    ),
+    "restored-placement-starts": Plant(
+        (Edit(dispatch, "predates_restore", "bool(state.histories)", "False"),), changes=_RESTORES, seeds=(0,)
     ),
 }

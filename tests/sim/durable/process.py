@@ -30,13 +30,15 @@ class Process:
 
     current: ClassVar["Process"]
 
-    def __init__(self, model: "Model", calls: StepCalls, placement: Placement, index: int, spec: GroupSpec) -> None:
+    def __init__(
+        self, model: "Model", calls: StepCalls, placement: Placement, job_key: str, index: int, spec: GroupSpec
+    ) -> None:
         self.model, self.placement, self.index, self.uid = model, placement, index, placement.uid
         self.stopped, self.unwinds = False, True
         self.at = "start"  #: the boundary at which it is paused
         self.end: TaskEvent | None = None
         self.is_waiting = self.has_strayed = self.was_refused = False
-        self._job_key = model._state().jobs[placement.job_id].key
+        self._job_key = job_key
         job = model.jobs[self.uid]
         self.strays, self.history = job.strays, job.history
         self.position = 0  #: in `history`

@@ -1,9 +1,10 @@
 """Random programs for durable jobs, and the job that interprets them.
 
 A program is a list of operations. All that the function has seen goes into the arguments of its next step, so a
-replay that sees anything else differs.
+replay that sees anything else differs. The program also names each effect, by counting effects and children.
 """
 
+import itertools
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION
 from random import Random
 from typing import Any
@@ -68,12 +69,12 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
 
 
 @tiflow.task
-def act(seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
+def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     process, step = Process.current, tiflow.current_step()
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
-    value, fails = process.model.effect(process, step)
+    value, fails = process.model.effect(process, step, name)
     process.pause("after the effect")
     if fails:
         raise Failure(value)
@@ -90,8 +91,9 @@ def _values(inputs: Any) -> list[Any]:
 
 
 @tiflow.job
-def interpret(program: list[Any], *inputs: Any) -> Any:
-    run = _Run()
+def interpret(program: list[Any], name: str = "", *inputs: Any) -> Any:
+    process = Process.current
+    run = _Run(name or process.model.jobs[process.uid].identity)
     run.see([value[:4] for value in _values(inputs)])
     try:
         run.block(program)
@@ -105,8 +107,10 @@ class _Return(Exception):
 
 
 class _Run:
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
         self.seen = 0
+        self._effects = (f"{name}/effect {number}" for number in itertools.count())
+        self._children = (f"{name}/child {number}" for number in itertools.count())
         self._process, self._futures = Process.current, list[Any]()
 
     def see(self, what: Any) -> None:
@@ -126,17 +130,20 @@ class _Run:
         return [self._futures[-1 - pick % len(self._futures)] for pick in picks if self._futures]
 
     def call(self, options: dict[str, Any], picks: list[int], size: int) -> None:
-        self.see((act.options(**options) if options else act)(self.seen, size, *self._pick(picks)))
+        self.see(
+            (act.options(**options) if options else act)(next(self._effects), self.seen, size, *self._pick(picks))
+        )
 
     def submit(self, options: dict[str, Any], picks: list[int], size: int) -> None:
-        self._futures.append(act.options(**options).submit(self.seen, size, *self._pick(picks)))
+        self._futures.append(act.options(**options).submit(next(self._effects), self.seen, size, *self._pick(picks)))
 
     def map(self, options: dict[str, Any], count: int, is_chained: bool) -> None:
         inputs = self._futures[-count:] if is_chained else [0] * count
-        self._futures += act.options(**options).map([self.seen] * len(inputs), [0] * len(inputs), inputs)
+        names = [next(self._effects) for _ in inputs]
+        self._futures += act.options(**options).map(names, [self.seen] * len(inputs), [0] * len(inputs), inputs)
 
     def child(self, program: list[Any], picks: list[int]) -> None:
-        self._futures.append(interpret.submit(program, *self._pick(picks), self.seen))
+        self._futures.append(interpret.submit(program, next(self._children), *self._pick(picks), self.seen))
 
     def result(self, pick: int, timeout: float | None) -> None:
         for future in self._pick([pick]):
@@ -182,12 +189,13 @@ class _Run:
     def stray(self, how: str) -> None:
         """Take a step, and do something else in each replay that has its outcome."""
         if not self._process.strays:
-            act(self.seen, 0)
+            act(next(self._effects), self.seen, 0)
             self._process.model.jobs[self._process.uid].strays = True
             tiflow.sleep(60)
             return
         self._process.has_strayed = True
         if how in ("return", "raise"):
             raise _Return if how == "return" else Failure(0)
-        {"arguments": act, "task": other, "sleep": lambda *_: tiflow.sleep(1)}[how](self.seen, how == "arguments")
+        step = {"arguments": act, "task": other, "sleep": lambda *_: tiflow.sleep(1)}[how]
+        step(next(self._effects), self.seen, how == "arguments")
         self._process.model.violate(f"a replay with another {how} goes on")

@@ -10,7 +10,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import programs
+from tests.sim.durable import disasters, programs
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
@@ -42,10 +42,15 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
 
 
 def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
-    """Run a schedule, and return counts of what has happened. `changes` may set `RATES`. Raises Violation."""
+    """Run a schedule, and return counts of what has happened. `changes` may set both `RATES`. Raises Violation."""
     rng, changes = Random(seed), changes or {}
     rates = {name: changes.get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
+    chance = Random(f"disasters {seed}")  # a generator of their own leaves schedules without them unchanged
+    has_disasters = not changes and seed % 2
+    risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world:
+        operator = disasters.Disasters(world, chance)
+        operator.back_up()  # from before the submissions
         faults, world.model.failure_rate = Faults(world), changes.get("failures", rng.choice((0, 0.1, 0.3)))
         for number in range(rng.randint(1, 3)):
             program = programs.draw(rng, rng.randint(3, 12))
@@ -53,10 +58,14 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
             world.trace("program", *program)
             world.submit(f"job-{number}", program)
-        for _ in range(steps):
+        for _ in range(steps // 4 if has_disasters else steps):  # disasters keep jobs from ending early
             for name in rng.choices(list(rates), list(rates.values())) if rng.random() < sum(rates.values()) else ():
                 world.trace("fault", name)
                 getattr(faults, name)()
+            if chance.random() < sum(risks.values()):
+                (name,) = chance.choices(list(risks), list(risks.values()))
+                world.trace("disaster", name)
+                getattr(operator, name)()
             if not (world.step() or world.idle()) and all(job.done for job in world.state.jobs.values()):
                 break
         faults.stop()

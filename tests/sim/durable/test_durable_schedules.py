@@ -4,12 +4,14 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from itertools import count
 from random import Random
 
 import pytest
 from msgspec import msgpack
 
+from tests.sim.durable import disasters
 from tests.sim.durable.faults import Faults
 from tests.sim.durable.planted import PLANTS
 from tests.sim.durable.programs import STRAYS
@@ -36,6 +38,8 @@ def test_schedules_make_progress_and_violate_no_invariant():
 
     for what in ("repeated effects", "suspended", "signal ended", "job ended", "failures repeated", "unarchived"):
         assert counts[what] >= 5, counts
+    for what in ("restores", "moves", "rebuilds", "empty starts", "effects after a loss"):
+        assert counts[what] >= 3, counts
     assert counts["finished"] >= 15, counts
 
 
@@ -98,7 +102,14 @@ def test_the_format_has_room_for_what_processes_send():
     assert model.ERROR_CHARS_MAX <= steps.ERROR_CHARS_MAX
 
 
-@pytest.mark.parametrize("name", PLANTS)
+def planted_bugs() -> Iterator[object]:
+    for name, plant in PLANTS.items():
+        needs_disasters = plant.changes.keys() & disasters.RATES.keys()
+        if plant.seeds:
+            yield pytest.param(name, marks=[pytest.mark.tier(2)] if needs_disasters else [])
+
+
+@pytest.mark.parametrize("name", list(planted_bugs()))
 def test_a_planted_bug_is_found(name):
     """A change of the code can make seeds useless; this finds new ones:
     `python -m tests.sim.durable --planted NAME --base 0 --steps 400`."""

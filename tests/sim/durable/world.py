@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,13 +28,16 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
+from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.plan.duties import due, due_timers, next_due_ms, recalled
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
 from tiflow.sched.state import commands as c
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, group_spec
+from tiflow.sched.state.model import Job, Placement, group_spec
 from tiflow.sched.state.room import room_max
+from tiflow.sched.state.snapshot import decode_state
+from tiflow.spec import keys
 from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
 from tiflow.spec.python import calls
 from tiflow.spec.steps import SIGNAL
@@ -60,6 +63,28 @@ class Session:
         self.replies.append(message.step_answer)
 
 
+class Submission(NamedTuple):
+    spec: JobSpec
+    token: str
+
+
+class Archive(dict[int, bytes]):
+    """The archived jobs by uid, with what `StepRequests` needs of the real archive."""
+
+    def __init__(self, world: "World") -> None:
+        self._world = world
+
+    async def job(self, job_id: str, uid: int) -> State | None:
+        return decode_state(self[uid]) if uid in self else None
+
+    async def unarchive(self, job_id: str, uid: int) -> None:
+        self.return_job(uid)
+
+    def return_job(self, uid: int) -> None:
+        for command in unarchive_commands(decode_state(self[uid]), ()):
+            self._world.apply(command)
+
+
 class World:
     def __init__(self, rng: Random, trace: Trace, blobs: dict[Blob, bytes]) -> None:
         self.rng, self._trace, self.clock = rng, trace, Clock()
@@ -68,17 +93,30 @@ class World:
         self.calls = {name: StepCalls() for name in EXECUTORS}
         self.sessions: dict[str, Session] = {}
         self.processes: list[Process] = []
-        self.roots: list[int] = []  #: uids of the jobs that were submitted
+        self.archive = Archive(self)
+        self.cluster = 0  #: changes only when a cluster begins without any data of an earlier one
+        self.submissions: dict[str, Submission] = {}  #: the newest one for each id
+        self.signals: list[c.SendSignal] = []  #: those that were accepted, which clients may repeat
         self.sent: list[tuple[str, pb.StepCall]] = []  #: all requests so far
         self.proposed: deque[tuple[c.AnyCommand, asyncio.Future[Any] | None]] = deque()
         self.on_boundary: Callable[[Process], None] = lambda process: None
         self._tasks: list[asyncio.Task[None]] = []
         self._slots, self._backlog = rng.choice((1, 2, 4)), rng.choice((0, 0, 2))
         self._checked = (0, 0)  #: revision and time at which the leader has last looked for work
+        self.found()
+
+    def found(self) -> None:
+        """Start a cluster on empty directories."""
         self.begin_term()
-        self.apply(c.SetFormat(c.FORMAT))
+        self.apply(c.SetFormat(c.FORMAT, f"cluster-{self.now_ms}"))
         for name in EXECUTORS:
             self.register(name)
+
+    @property
+    def roots(self) -> list[int]:
+        """The uids of the submitted jobs that are in the state or in the archive."""
+        uids = self.state.archived_jobs.uids | {job.id: job.uid for job in self.state.jobs.values()}
+        return [uids[job_id] for job_id in self.submissions if job_id in uids]
 
     @property
     def state(self) -> State:
@@ -103,18 +141,22 @@ class World:
         if isinstance(reply.error, Internal):
             raise Violation(str(reply.error))
         check(self.state)
-        for uid in ended if isinstance(command, c.RetryTasks) else ():
+        for uid in ended if isinstance(command, c.RetryTasks | c.RecordSteps) else ():
             if uid not in self.state.finished:
                 self.model.check_retry(self.state, uid)
         self.model.check_state(self.state)
         self.model.raise_violation()
         for placement in reply.value if isinstance(command, c.PlaceTasks) else ():
-            job = self.state.jobs[placement.job_id]
-            spec = group_spec(job, self.state.groups[job.uid, placement.group])
-            start = partial(Process, self.model, self.calls[placement.executor], placement)
-            self.processes += [start(index, spec) for index in range(placement.start, placement.stop)]
+            self.start_processes(placement)
         self._watchers.notify()
         return reply
+
+    def start_processes(self, placement: Placement) -> None:
+        self.model.check_start(placement.id)
+        job = self.state.jobs[placement.job_id]
+        spec = group_spec(job, self.state.groups[job.uid, placement.group])
+        start = partial(Process, self.model, self.calls[placement.executor], placement, job.key)
+        self.processes += [start(index, spec) for index in range(placement.start, placement.stop)]
 
     async def propose_internal(self, command: c.AnyCommand) -> Any:
         """As in `Proposer`."""
@@ -142,8 +184,9 @@ class World:
         term = SimpleNamespace(
             machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
         )
-        self.requests = StepRequests(term, self._watchers, None)  # type: ignore[arg-type]
+        self.requests = StepRequests(term, self._watchers, self.archive)  # type: ignore[arg-type]
         self._checked = (0, 0)
+        self._first_id = keys.first_fence(self.now_ms)  # as in `Placer`
         for name in EXECUTORS:
             self.connect(name)
 
@@ -167,13 +210,16 @@ class World:
         state, self._checked = self.state, (self.state.revision, self.now_ms)
         targets = {uid: room_max(state, one) for uid, one in state.executors.items() if one.alive}
         places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog)
-        work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), places and c.PlaceTasks(tuple(places))]
+        placing = places and c.PlaceTasks(tuple(places), first_id=self._first_id)
+        work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), placing]
         self.proposed.extend((command, None) for command in work if command)
 
     # ---- executors
 
     def register(self, name: str) -> None:
-        self.apply(c.RegisterExecutor(name, f"boot-{self.state.revision}", name, f"{name}:1", self._slots))
+        self.apply(
+            c.RegisterExecutor(name, f"boot-{self.state.revision}-{self.now_ms}", name, f"{name}:1", self._slots)
+        )
 
     def connect(self, name: str) -> None:
         """Messages on their way are lost. Requests that the leader has begun go on."""
@@ -207,7 +253,15 @@ class World:
     def submit(self, id: str, program: list[Any]) -> None:
         code = GroupSpec(MASTER_GROUP, Python("", durable=True))
         spec = _with_retry_policy(specs.child(code, programs.interpret, {"id": id}, Arguments([program])))
-        self.roots.append(self.apply(c.SubmitJob(spec, f"token of {id}", self.now_ms)).value.uid)
+        self.submissions[id] = Submission(spec, f"token of {id}")
+        self.send_submission(id)
+
+    def send_submission(self, id: str) -> None:
+        """Send the newest submission with this id, perhaps again."""
+        spec, token = self.submissions[id]
+        job = self.apply(c.SubmitJob(spec, token, self.now_ms)).value
+        if job is not None:
+            self.model.jobs[job.uid].identity = f"{self.cluster}/{token}"
 
     def signal(self, job: Job, name: str) -> c.SendSignal:
         value = self.state.revision
@@ -278,10 +332,20 @@ class World:
                 continue
             if not (active := [job.id for job in self.state.jobs.values() if not job.ended_at_ms]):
                 return self.compare_replica()
+            if self._cancel_unclaimed():
+                continue
             if waited_at == self.state.revision:
                 raise Violation(f"jobs are stuck: {active}")
             self.clock.now, waited_at = self.clock.now + EXCLUDED_S, self.state.revision
         raise Violation("jobs are busy without an end")
+
+    def _cancel_unclaimed(self) -> bool:
+        """After a rebuild, a parent may end without coming to its child again. Return whether there was one."""
+        unclaimed = [job for job in self.state.jobs.values() if job.restore_note and job.paused]
+        for job in unclaimed:
+            self.model.require(job.parent is None, "an adopted child stays paused", job.id)
+            self.apply(c.CancelJob(job.id))
+        return bool(unclaimed)
 
     def close(self) -> None:
         for process in self.processes:

@@ -20,6 +20,7 @@ from tiflow.errors import (
     TiflowError,
 )
 from tiflow.master.archive.archive import Archive
+from tiflow.master.leader.dispatch import predates_restore
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.retry_defaults import with_retry_policy
@@ -89,6 +90,8 @@ class StepRequests:
             return _EXIT
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not durable")
+        if placement.group == MASTER_GROUP and request.after > self._machine.state.steps.of(uid).order:
+            return _EXIT  # the process has outlasted a restore that has lost some of its steps
         if request.child and request.begin:
             await self._unarchive_child(placement, request.begin[0], request.child)
             if placement.id not in self._machine.state.placements:
@@ -100,6 +103,8 @@ class StepRequests:
                 self._term.wake()
         if placement.group != MASTER_GROUP:
             return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
+        if predates_restore(self._machine.state, placement):
+            return _EXIT  # what the process knows may differ from the restored steps
         if request.awaits and not await self._linger(placement, request):
             return _EXIT
         state = self._machine.state
