@@ -3,6 +3,8 @@
 Each history numbers its jobs on its own, so one uid can name different jobs. The executor records the histories to
 which its data belongs. If a leader has other ones, the directories of jobs that it cannot know are renamed from
 `<uid>` to `<uid>.<history>`, where they are neither served nor deleted. They return when their cluster returns.
+
+Blobs are shared by jobs, so their directories always have the history in their name (`store.files`).
 """
 
 import os
@@ -35,6 +37,7 @@ class LineageStore:
     """Methods block, and raise OSError and FailedPrecondition."""
 
     def __init__(self, data_dir: str) -> None:
+        self.lineage: Lineage = ()  #: of the cluster that was joined last, as far back as this executor knows it
         self._data_dir = data_dir
         self._path = Path(data_dir, "histories.json")
         self._joined: tuple[str, Lineage] | None = None
@@ -58,7 +61,7 @@ class LineageStore:
         elif new != record:
             write_file(self._path, msgspec.json.encode(new))
         self._bring_back(lineage)
-        self._joined = joined
+        self._joined, self.lineage = joined, lineage
         return uids
 
     def _read(self) -> _Record | None:
@@ -87,9 +90,10 @@ class LineageStore:
         for owner in sorted(set(owners.values())):
             log.warning(
                 "job_data_set_aside",
+                history=owner,
                 jobs=sum(one == owner for one in owners.values()),
                 reason="it belongs to another cluster, or to jobs that the restored backup does not have",
-                remedy=f"if that cluster is gone for good, remove {self._data_dir}/*/*.{owner}",
+                remedy="`tiflow doctor` shows how to remove it if that cluster is gone for good",
             )
         return sorted(owners)
 
@@ -102,6 +106,12 @@ class LineageStore:
 
     def _directories(self) -> Iterator[str]:
         return filter(os.path.isdir, (f"{self._data_dir}/{kind}" for kind in layout.KINDS))
+
+
+def histories_set_aside(data_dir: str) -> set[str]:
+    """Return the ids of the histories whose jobs have directories that are set aside. Blocks."""
+    names = (path.name.split(".") for kind in layout.KINDS for path in Path(data_dir, kind).glob("[0-9]*.*"))
+    return {parts[1] for parts in names}
 
 
 def _owner(lineage: Lineage, uid: int) -> str:
