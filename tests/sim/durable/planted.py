@@ -110,7 +110,7 @@ PLANTS = {
         (Edit(takeover, "restore_command", "key=row.job_key", "key=row.id"),), changes=_REBUILDS, seeds=(0,)
     ),
     "child-not-adopted": Plant(
-        (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(0,)
+        (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(2,)
     ),
     "fence-from-attempt": Plant(
         (Edit(perform, "perform", "attempt.fence", "attempt.number"),), changes=_RESTORES, seeds=(0,)

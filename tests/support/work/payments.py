@@ -1,0 +1,41 @@
+"""Jobs whose steps write their keys and fencing tokens into the books of another system."""
+
+import os
+import time
+from pathlib import Path
+
+import tiflow
+
+
+@tiflow.task
+def charge(books: str, what: str) -> None:
+    step = tiflow.current_step()
+    with open(books, "a") as file:
+        print(what, step.key, step.fence, file=file)
+
+
+def charge_and_wait(books: str) -> None:
+    """A task of an ordinary job."""
+    charge(books, f"task-{os.environ['TIFLOW_INDEX']}")
+    while not Path(f"{books}.end").exists():
+        time.sleep(0.02)
+
+
+@tiflow.job
+def fee(books: str) -> None:
+    charge(books, f"grandchild-{os.environ['TIFLOW_JOB_ID']}")
+
+
+@tiflow.job
+def payment(books: str) -> None:
+    charge(books, "child")
+    fee.submit(books).result()
+    tiflow.wait_for_signal("end")
+
+
+@tiflow.job
+def order(books: str) -> None:
+    tiflow.wait_for_signal("go")
+    charge(books, "parent")
+    tiflow.gather([charge.submit(books, "submitted"), *charge.map([books] * 2, ["mapped-0", "mapped-1"])])
+    payment.options(id="payment").submit(books).result()

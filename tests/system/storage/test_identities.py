@@ -1,0 +1,104 @@
+"""Keys and fencing tokens across restores, with real processes. tests/sim/durable has many more histories."""
+
+import asyncio
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from tests.support.cluster import Cluster, eventually
+from tests.support.work import payments
+from tests.system.faults.test_database_outage import metadata
+from tests.system.storage.test_disaster import logs, lose_all_disks, restore
+from tiflow.client.client import Client
+from tiflow.client.durable.job import as_job
+from tiflow.client.durable.submission import submit
+from tiflow.config.master import MasterConfig
+from tiflow.errors import FailedPrecondition
+from tiflow.master.leadership import Leadership
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import History
+
+EFFECTS = 8
+DAY_MS = 24 * 3_600_000
+
+
+def wait_for_effects(books: Path, count: int) -> None:
+    eventually(lambda: books.exists() and len(books.read_text().splitlines()) == count, within_s=90)
+
+
+def finish(client: Client) -> None:
+    client.signal("payment", "end")
+    assert client.wait("order", timeout_s=60).state == "Finished"
+
+
+def shift_times(database: Path, by_ms: int) -> None:
+    with closing(sqlite3.connect(database)) as connection, connection:
+        connection.execute("UPDATE jobs SET submitted_at_ms = submitted_at_ms + ?", (by_ms,))
+
+
+@pytest.mark.tier(2)
+def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    books, file, database = tmp_path / "books", tmp_path / "backup", tmp_path / "db"
+    config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
+    one = new_cluster(masters=1, executors=1, slots=4, metadata_url=f"sqlite:///{database}", master_config=config)
+    client = one.client()
+    submit(client, as_job(payments.order.options(id="order")), (str(books),), {})
+    client.run_python(f"{payments.__name__}:charge_and_wait", [str(books)] * 2, id="plain")
+    wait_for_effects(books, 2)
+    one.cli("cluster", "backup", str(file), check=True)
+    client.signal("order", "go")
+    wait_for_effects(books, EFFECTS)
+    eventually(lambda: [job.state for job in client.list() if job.id.startswith("fee-")] == ["Finished"])
+    eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
+
+    lose_all_disks(one)
+    shift_times(database, DAY_MS)
+    one._processes["m1"].argv = [*one._processes["m1"].argv, "--restore-from-metadata"]
+    one.restart("m1")
+    assert one.wait_exit("m1") != 0
+    assert "behind the restored data" in logs(one)
+    shift_times(database, -DAY_MS)
+    restore(one)
+    eventually(lambda: "jobs_restored" in logs(one), within_s=30)
+    client.resume("order")
+    client.signal("order", "go")
+    wait_for_effects(books, 2 * EFFECTS)
+    finish(client)
+    client.cancel("plain")
+    client.wait("plain", timeout_s=60)
+
+    two = Cluster(masters=1, executors=0, slots=4, master_config=config)
+    where = ["--data-dir", str(two.data_dir("m1")), "--advertise-addr", two.addresses["m1"]]
+    two.cli("cluster", "restore", str(file), *where, "--peers", two.master_addrs, check=True)
+    with two:
+        two.add_executor("e9")
+        two.client().signal("order", "go")
+        wait_for_effects(books, 3 * EFFECTS)
+        finish(two.client())
+
+    keys, fences = defaultdict(set), defaultdict(list)
+    for what, key, fence in map(str.split, books.read_text().splitlines()):
+        keys[what].add(key)
+        fences[what].append(int(fence))
+    assert [len(found) for found in keys.values()] == [1] * EFFECTS, keys
+    assert len(set.union(*keys.values())) == EFFECTS
+    assert all(first < second < third < 1 << 53 for first, second, third in fences.values()), fences
+
+
+@pytest.mark.parametrize("ahead", [{"wall_ms": 9_000}, {"next_placement": 9_000_000}])
+def test_the_first_leader_after_a_restore_checks_its_clock(ahead):
+    state = State()
+    state.histories = History("old"), History("", 5)
+    for name, value in ahead.items():
+        setattr(state, name, value)
+    context = Mock(state=state, config=MasterConfig(), proposer=Mock(wall_ms=lambda: 2_000))
+
+    with pytest.raises(FailedPrecondition, match=r"7\.0 s behind the restored data"):
+        asyncio.run(Leadership(context, Mock(), None)._prepare(1, Mock()))
