@@ -31,6 +31,7 @@ from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.model import Placement
 from tiflow.sched.state.step_table import JobSteps, size_of
+from tiflow.spec import names
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.decoders import decoder
@@ -92,6 +93,9 @@ class StepRequests:
             raise InvalidArgument(f"job {placement.job_id} is not durable")
         if placement.group == MASTER_GROUP and request.after > self._machine.state.steps.of(uid).order:
             return _EXIT  # the process has outlasted a restore that has lost some of its steps
+        if request.child is not None:
+            child_id = names.new_key("id", request.child.id, names.project_in(placement.job_id))
+            request = replace(request, child=replace(request.child, id=child_id))
         if request.child and request.begin:
             await self._unarchive_child(placement, request.begin[0], request.child)
             if placement.id not in self._machine.state.placements:
@@ -132,7 +136,7 @@ class StepRequests:
         if (group or child) and request.begin and request.begin[0].number not in state.steps.of(placement.uid).steps:
             project = state.jobs[placement.job_id].spec.project
             check_share_without_caller(state, project, self._project_share, is_job=child is not None)
-            if child is not None and schedule_of(child.id[:NAME_CHARS_MAX]) in state.schedules:
+            if child is not None and schedule_of(child.id[: 3 * NAME_CHARS_MAX]) in state.schedules:
                 raise InvalidArgument(f"id = {child.id}: is reserved for the runs of a schedule; use another")
         return RecordSteps(
             placement.id,
