@@ -28,7 +28,7 @@ DAY_MS = 24 * 3_600_000
 
 
 def wait_for_effects(books: Path, count: int) -> None:
-    eventually(lambda: books.exists() and len(books.read_text().splitlines()) == count, within_s=90)
+    eventually(lambda: books.exists() and len(books.read_text().splitlines()) == count, within_s=45)
 
 
 def finish(client: Client) -> None:
@@ -71,14 +71,13 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     client.signal("order", "go")
     wait_for_effects(books, 2 * EFFECTS)
     finish(client)
-    client.cancel("plain")
-    client.wait("plain", timeout_s=60)
+    one.kill_host("e1")
 
     two = Cluster(masters=1, executors=0, slots=4, master_config=config)
     where = ["--data-dir", str(two.data_dir("m1")), "--advertise-addr", two.addresses["m1"]]
     two.cli("cluster", "restore", str(file), *where, "--peers", two.master_addrs, check=True)
     with two:
-        two.add_executor("e9")
+        two.add_executor("e1", data_dir=one.data_dir("e1"))
         two.client().signal("order", "go")
         wait_for_effects(books, 3 * EFFECTS)
         finish(two.client())

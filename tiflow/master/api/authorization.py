@@ -8,14 +8,12 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
+from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.framework.port import MASTER
 from tiflow.master.context import ID_CHARS_MAX, Context
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import REPLIES
-from tiflow.sched.apply.submissions import parse_token
-from tiflow.sched.query.project_share import check_share
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, group_spec
 from tiflow.security import rights
@@ -25,28 +23,22 @@ from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP
 
 
-async def check_projects(context: Context, principal: Principal, right: Right, request: Any, share: float) -> None:
+async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:
     """Check the request of a caller that is limited to some projects, after `naming.with_keys`. Raises TiflowError.
 
     A key has its project, so the refusal does not depend on whether another project has that job or schedule.
     """
-    id, uid, project = field(request, right.job, ""), field(request, right.uid, 0), ""
+    id, uid = field(request, right.job, ""), field(request, right.uid, 0)
     if id:
-        project = names.project_in(id)
-        principal.check_sees(project, f"job {id[:ID_CHARS_MAX]}")
+        principal.check_sees(names.project_in(id), f"job {id[:ID_CHARS_MAX]}")
     if uid or (right.uid and not id):
         project = (context.state.job_of(uid) or await find_job(context, id, uid)).spec.project
         principal.check_sees(project, f"job {id[:ID_CHARS_MAX] or uid}")
     if name := field(request, right.schedule, ""):
-        project = names.project_in(name)
-        principal.check_sees(project, f"schedule {name[:ID_CHARS_MAX]}")
+        principal.check_sees(names.project_in(name), f"schedule {name[:ID_CHARS_MAX]}")
     if right.spec or right.project:
         project = request.spec.project if right.spec else field(request, right.project, "")
         principal.check_sees(project, f"project = {project[:128]}")
-    only_reads = right.unarchives and hasattr(request, "holder") and not request.holder.attempt
-    unarchives = right.unarchives and id not in context.state.jobs and not only_reads
-    if right.submits or right.adds or unarchives:
-        check_new(context.state, principal, request, project, share, is_job=right.submits or unarchives)
 
 
 def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any:
@@ -178,26 +170,6 @@ def field(request: Any, path: str, default: Any) -> Any:
 
 
 _getter = cache(attrgetter)
-
-
-def check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
-    """Refuse work that would take what other projects need: room in the masters."""
-    is_schedule = type(request) is api.CreateSchedule and request.name not in state.schedules
-    try:
-        check_share(state, project, share, is_job=is_job, is_schedule=is_schedule)
-    except ResourceExhausted:
-        if not _is_repeated(state, request, project):
-            raise
-
-
-def _is_repeated(state: State, request: Any, project: str) -> bool:
-    """Whether the request has taken effect before, so that a refusal would be wrong."""
-    if type(request) is api.AddGroup:
-        return (job := state.job_of(request.uid)) is not None and request.number <= job.added
-    client, number = parse_token(getattr(request, "token", ""), names.key_of(project, ""))
-    if (known := state.submissions.get(client)) is None or known.number != number:
-        return False
-    return bool(known.id == (request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", known.id)))
 
 
 def own_project(principal: Principal, project: str) -> str:
