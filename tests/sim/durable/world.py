@@ -184,11 +184,7 @@ class World:
         term = SimpleNamespace(
             machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
         )
-<<<<<<< HEAD
-        self.requests = StepRequests(term, self._watchers, self.archive)  # type: ignore[arg-type]
-=======
-        self.requests = StepRequests(term, self._watchers, None, Waits("", self.loop.time))  # type: ignore[arg-type]
->>>>>>> main
+        self.requests = StepRequests(term, self._watchers, self.archive, Waits("", self.loop.time))  # type: ignore[arg-type]
         self._checked = (0, 0)
         self._first_id = keys.first_fence(self.now_ms)  # as in `Placer`
         for name in EXECUTORS:
