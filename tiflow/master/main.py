@@ -143,7 +143,7 @@ class _Master:
         self._holder = Holder(config.advertise_addr, blob_store, channels, self._ask)
         self._holder.awaited_copies = 1  # until the leader answers: this master may replace one that had blobs
         raft.on_applied(self._join_history)
-        storage = StorageService(replica, copy, directory, restore=restore)
+        storage = StorageService(context, copy, directory, restore=restore)
         context.stale_archive = storage.stale_archive
         raft.on_applied(self._upgrade_timer.update)
         self._feed = Feed(machine, context.archived, self._feed_status)
@@ -277,12 +277,11 @@ def _exporting(endpoint: str, name: str) -> Iterator[Callable[[Trace], None]]:
 def _members(config: MasterConfig) -> tuple[Member, ...]:
     if not config.raft.peers:
         return (Member(config.name, config.advertise_addr),)
-    # the peer list has only addresses, so the address identifies a master; `--name` is only for display
-    return tuple(Member(address, address) for address in config.raft.peers)
+    return tuple(map(Member, config.raft.names, config.raft.addresses))
 
 
 def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfig:
-    name = members[0].name if len(members) == 1 else config.advertise_addr
+    (name,) = (member.name for member in members if member.address == config.advertise_addr)
     settings = config.raft
     return RaftConfig(
         name=name,
