@@ -5,6 +5,7 @@ name: tiflow
 services:
   mysql:
     extends: {file: base.yaml, service: mysql}
+    depends_on: {prepare: {condition: service_healthy}}
   prepare:
     extends: {file: base.yaml, service: prepare}
     environment: {MASTERS: "1 2 3"}
@@ -38,6 +39,7 @@ networks:
 volumes:
   mysql: {}
   keys-masters: {}
+  keys-mysql: {}
   keys-executor-0: {}
   keys-executor-1: {}
   keys-executor-2: {}

@@ -3,21 +3,21 @@ services:
   mysql:
     image: ${TIFLOW_MYSQL_IMAGE:-mysql:8.4}
     environment:
-      MYSQL_ROOT_PASSWORD: ${TIFLOW_MYSQL_ROOT_PASSWORD:-root}
+      MYSQL_ROOT_PASSWORD_FILE: /keys/root-password
       MYSQL_DATABASE: tiflow
       MYSQL_USER: tiflow
-      MYSQL_PASSWORD: ${TIFLOW_MYSQL_PASSWORD:-tiflow}
-    volumes: ["mysql:/var/lib/mysql"]
-    # Executors cannot connect: tasks could try the default passwords.
+      MYSQL_PASSWORD_FILE: /keys/password
+    volumes: ["mysql:/var/lib/mysql", "keys-mysql:/keys:ro"]
+    # Only masters can connect.
     networks: [database]
     healthcheck:
-      test: ["CMD-SHELL", "mysqladmin -h127.0.0.1 -utiflow -p\"$$MYSQL_PASSWORD\" ping"]
+      test: ["CMD-SHELL", "mysqladmin -h127.0.0.1 -utiflow -p\"$$(cat /keys/password)\" ping"]
       interval: 2s
       timeout: 3s
       retries: 60
     restart: unless-stopped
 
-  # Creates the keys and tokens, and the data directories: Docker creates missing bind mounts as root, but masters do not
+  # Creates keys, tokens, passwords and data directories: Docker creates missing bind mounts as root, but masters do not
   # run as root. This container keeps running, so that Docker starts it again after a reboot, which may have emptied /tmp.
   prepare:
     image: ${TIFLOW_IMAGE:-dataflow:test}
@@ -28,6 +28,7 @@ services:
       - ./prepare.sh:/prepare.sh:ro
       - ${TIFLOW_DATA:-/tmp/df/master}:/masters
       - keys-masters:/keys/masters
+      - keys-mysql:/keys/mysql
       - keys-executor-0:/keys/executor-0
       - keys-executor-1:/keys/executor-1
       - keys-executor-2:/keys/executor-2
@@ -69,7 +70,8 @@ services:
       - --tokens=executor-2:join:/keys/executor-2.token
     networks: [default, database]
     environment:
-      TIFLOW_METADATA_URL: mysql+pymysql://tiflow:${TIFLOW_MYSQL_PASSWORD:-tiflow}@mysql:3306/tiflow
+      # the driver reads the password from this file
+      TIFLOW_METADATA_URL: mysql+pymysql://tiflow@mysql:3306/tiflow?read_default_file=/keys/mysql.cnf
     volumes: ["./config:/config:ro", "keys-masters:/keys:ro"]
 
   executor:

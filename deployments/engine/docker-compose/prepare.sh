@@ -1,6 +1,6 @@
 #!/bin/sh
-# Runs as root in the container `prepare`. Creates the data directories of the masters, and the keys and tokens that do
-# not exist yet. Each directory in /keys is a volume, which other containers mount as their /keys.
+# Runs as root in the container `prepare`. Creates the data directories of the masters, and the keys, tokens and
+# passwords that do not exist yet. Each directory in /keys is a volume, which other containers mount as /keys.
 set -eu
 MASTER_UID=10001 PROMETHEUS_UID=65534
 
@@ -17,6 +17,13 @@ fi
 for name in ops prometheus executor-0 executor-1 executor-2; do
     test -s "$name.token" || /tiflow token generate >"$name.token"
 done
+# The image of MySQL reads these files as root.
+for file in /keys/mysql/password /keys/mysql/root-password; do
+    test -s "$file" || od -An -N16 -tx1 /dev/urandom | tr -d ' ' >"$file"
+done
+printf '[client]\npassword=%s\n' "$(cat /keys/mysql/password)" >mysql.cnf.new
+chown $MASTER_UID:$MASTER_UID mysql.cnf.new
+mv mysql.cnf.new mysql.cnf # in one step, because masters may be running after a reboot
 chown $MASTER_UID:$MASTER_UID ./*
 
 # give NAME UID: copies the certificate of the CA and the token NAME into the volume NAME

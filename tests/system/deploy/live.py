@@ -46,6 +46,8 @@ from tests.system.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
 PODS: Final = Path("/tmp/df/pods")  #: volumes of the pods of the helm chart
 DATA: Final = Path("/tmp/df/master")  #: data of the masters of docker-compose
 SAVED_TOKEN: Final = CONFIG_HOME / "tiflow/tokens/127.0.0.1:10240"
+#: runs the query in the next argument
+MYSQL: Final = ("exec", "-T", "mysql", "sh", "-c", 'mysql -utiflow -p"$(cat /keys/password)" -Ne "$0"')
 NEXT_IMAGE: Final = "dataflow:next"
 LOCAL_IMAGE: Final = "dataflow:local"  #: from `build-local`
 EXECUTOR: Final = Executor("executor-0", "/var/lib/tiflow/executor")
@@ -117,7 +119,7 @@ def pause_mysql(cluster: Cluster) -> None:
 
     def projected() -> bool:
         query = "select state from tiflow.jobs where id = 'mysql'"
-        return "Finished" in cluster.compose("exec", "-T", "mysql", "mysql", "-utiflow", "-ptiflow", "-Ne", query)
+        return "Finished" in cluster.compose(*MYSQL, query)
 
     until("the job in MySQL", projected)
     until("MySQL is healthy", lambda: cluster.health("mysql") == "healthy")
@@ -193,7 +195,7 @@ def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
     cluster.tiflow(
         "job", "submit", "/dev/stdin", input=f'id = "long"\ntype = "command"\nargv = ["sh", "-c", "{script}"]'
     )
-    query = ("exec", "-T", "mysql", "mysql", "-utiflow", "-ptiflow", "-Ne", "select id from tiflow.jobs")
+    query = (*MYSQL, "select id from tiflow.jobs")
     until("the job in MySQL", lambda: "long" in cluster.compose(*query))
     services = cluster.services()
     with cluster.engine.powered_off(_containers(cluster)):

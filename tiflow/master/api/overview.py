@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Sequence
 from itertools import chain, islice
 
 from tiflow.base import terminal
@@ -19,11 +20,13 @@ from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_info, trouble_of
 from tiflow.rpc import api
 from tiflow.sched.state.commit import State
-from tiflow.security.principal import Caller, Principal
+from tiflow.sched.state.model import AccessToken
+from tiflow.security.principal import ADMIN, JOIN, Caller, Principal
+from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import DAY_MS
-from tiflow.spec.overview import Overview, Problem
+from tiflow.spec.overview import ExpiringToken, Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
 
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "failing", "waiting")
@@ -87,6 +90,7 @@ class OverviewService:
             versions=Counter(state.executors[uid].version for uid in state.names.values()),
             hold=leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
             open_join=self._open_join.info(),
+            expiring_tokens=expiring_tokens(state.access.tokens, principal, now_ms),
         )
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
@@ -131,6 +135,22 @@ class OverviewService:
         in_need = (uid for uids in state.in_need.values() for uid in islice(uids, EACH_MAX + 1))
         jobs = filter(None, map(state.job_of, chain(stalled, in_need)))
         return set(islice((job.uid for job in jobs if principal.sees(job.spec.project)), EACH_MAX + 1))
+
+
+def expiring_tokens(tokens: Sequence[AccessToken], principal: Principal, now_ms: int) -> tuple[ExpiringToken, ...]:
+    """Return the caller's own token if it expires soon, and for an administrator all that have no successor yet.
+    A short-lived token may use three quarters of its life."""
+    valid = [token for token in tokens if not token.revoked_at_ms and token.role != JOIN]
+    newest = {(token.name, token.role, token.projects): token for token in valid}  # the oldest token comes first
+    found = []
+    for token in valid:
+        warning_ms = min(EXPIRY_WARNING_MS, (token.expires_at_ms - token.created_at_ms) // 4)
+        if not now_ms < token.expires_at_ms < now_ms + warning_ms:
+            continue
+        has_successor = newest[token.name, token.role, token.projects] is not token
+        if token.id == principal.proof_id or (principal.has_role(ADMIN) and not has_successor):
+            found.append(ExpiringToken(token.id, token.name, token.expires_at_ms))
+    return tuple(sorted(found, key=lambda token: token.expires_at_ms)[:EACH_MAX])
 
 
 def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:

@@ -12,6 +12,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
 from tiflow.security.principal import (
+    ADMIN,
     EXECUTOR,
     JOIN,
     MASTER,
@@ -191,8 +192,15 @@ class Authenticator:
             return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
         if proof != RENEWAL and 0 < principal.expires_at_ms <= self._wall_ms():
             return _has_ended(principal, "has expired")
-        if proof == "token" and (token := self.tokens.get(principal.proof_id)) and token.revoked_at_ms:
-            return _has_ended(principal, "was revoked")
+        if proof == "token" and (token := self.tokens.get(principal.proof_id)):
+            if token.is_deleted or not set(principal.projects) <= set(token.projects):
+                return _has_ended(principal, "was for a project that has been deleted")
+            if token.revoked_at_ms:
+                return _has_ended(principal, "was revoked")
+        if proof == "certificate":
+            for project in principal.projects:
+                if principal.issued_at_ms <= self._machine.state.access.deleted_projects.get(project, -1):
+                    return _has_ended(principal, f"is older than the deletion of the project {project}")
         if proof in ("certificate", RENEWAL) and (
             at_ms := self._machine.state.access.revoked_names.get(principal.name)
         ):
@@ -220,10 +228,14 @@ def _has_any(row: Placement, bits: int, start: int, stop: int) -> bool:
 
 
 def wrong_token() -> Unauthenticated:
-    return Unauthenticated("the token is wrong, too old, or for another cluster; ask an administrator for a new one")
+    return Unauthenticated(
+        "the token is wrong, has ended, or is for another cluster; ask an administrator for a new one"
+    )
 
 
 def _has_ended(principal: Principal, how: str) -> str:
     joins = principal.kind == EXECUTOR or principal.role == JOIN
     remedy = "join with a new token from `tiflow executor token`" if joins else "ask an administrator for a new one"
+    if principal.role == ADMIN:
+        remedy += ", or use the file admin-token in the data directory of a master, which never expires"
     return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; {remedy}"

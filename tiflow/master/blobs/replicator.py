@@ -286,6 +286,11 @@ class BlobReplicator:
                 "submit the job again"
             )
 
+    def end_leases(self, project: str) -> None:
+        """Let the next sweeps discard the values that clients have put into a deleted project."""
+        for id in [id for id, lease in self.catalog.leases.items() if lease.project == project]:
+            self.catalog.end_lease(id, monotonic())
+
     async def sweep_for_room(self) -> None:
         """Sweep now, because data may have been released just before. Tasks that wait for room ask again and again,
         so these sweeps are limited to a share of the time, with a credit of one interval."""
