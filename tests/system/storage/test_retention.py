@@ -100,7 +100,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     cluster.add_executor("e2")
     assert [result.value for result in large.results()] == [bytes(9_000)], "it has survived its executor"
     before = everything(cluster, client)
-    archive(cluster, client, 2)
+    archive(cluster, client, 1)
     assert everything(cluster, client) == before
     assert [client.checkpoints("bad").get(key) for key in ("kept", "deleted")] == [b"value", None]
 

@@ -357,6 +357,8 @@ class JobService:
             command = replace(command, is_retry=True, by=caller.name)
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if may_rerun(job, command) and not runs_again(state, command):
+            if job.ended_at_ms:
+                self._context.leader.blobs.check_stored(job)
             await self.change(command, request.id)
             state, job = await self._context.find(self._context.state, request.id, request.uid)
         name = names.shown(job.id)
