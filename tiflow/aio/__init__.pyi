@@ -20,7 +20,7 @@ from tiflow.client.results import Result
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal
-from tiflow.security.tokens import TokenInfo
+from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.diagnosis import Diagnosis
 from tiflow.spec.events import ClusterEvent
@@ -153,7 +153,7 @@ class Client:
     async def executor(self, **options: Unpack[PoolOptions]) -> Pool:
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster."""
     async def job(self, id: str) -> JobHandle:
-        """Return a handle for an existing job. Raises NotFound."""
+        """Return a handle for a job of the current project, or with `PROJECT:ID` of any. Raises NotFound."""
     def as_completed(self, jobs: Iterable[JobHandle], timeout_s: float | None = None) -> AsyncGenerator[JobHandle]:
         """Yield each of the jobs once, when it has ended."""
     async def get(self, id: str) -> JobInfo:
@@ -387,7 +387,9 @@ class Schedules:
 class Tokens:
     """`client.tokens` for asyncio."""
 
-    async def create(self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = None) -> str:
+    async def create(
+        self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = DEFAULT_TTL_S
+    ) -> str:
         """Return a new token. It cannot be read again, because the masters get only a digest of it."""
     async def create_for_executor(self, name: str, *, ttl_s: float = 900.0) -> str:
         """Return a token with which one executor can join under this name, within `ttl_s`."""

@@ -108,6 +108,10 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.open_join is not None and not overview.open_join.closed:
         text = "joining is open: anyone who reaches a master can join as an executor, without a token"
         yield Alert(WARNING, "joining", text, "tiflow cluster close-joining")
+    for token in overview.expiring_tokens:
+        text = f"token {token.id} of {token.name} expires soon: an administrator must create another one"
+        command = f"tiflow token create {quote(token.name)} --role ROLE"
+        yield Alert(WARNING, "tokens", text, command, token.expires_at_ms)
     if overview.hold is not None:
         names = ", ".join(overview.hold.unconfirmed)
         text = f"hold: {describe_hold(overview.hold)}" + (f"; not confirmed by {names}" if names else "")

@@ -22,7 +22,7 @@ import structlog
 from tiflow.base.clock import Clock
 from tiflow.base.files import sync_directory
 from tiflow.config.master import MasterConfig
-from tiflow.errors import NoSpace
+from tiflow.errors import NoSpace, redact
 from tiflow.master.archive import backup as backup_file
 
 RETRY_S = 60.0
@@ -110,13 +110,14 @@ class ScheduledBackups:
                 back_up = partial(self._back_up_if_due, loop, self._clock.now_ms())
                 self.last_at_ms, path = await _in_daemon_thread(back_up)
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
-                self.error = str(error) or type(error).__name__
+                self.error = redact(str(error), self._settings.to) or type(error).__name__
                 log.error("backup_failed", reason=self.error)
                 await asyncio.sleep(min(RETRY_S, every_s))
             else:
                 self.error = ""
                 if path.endswith(_INCOMPLETE):
-                    self.error = f"{path} lacks data; `tiflow cluster backup verify` names the jobs that need it"
+                    name = path.rpartition("/")[2]  # the directory may contain a login
+                    self.error = f"{name} lacks data; `tiflow cluster backup verify` names the jobs that need it"
                 await asyncio.sleep(max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000))
 
     def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> tuple[int, str]:
@@ -130,7 +131,7 @@ class ScheduledBackups:
             missing: list[str] = []
             parts = _from_loop(self._parts(missing.append), loop)
             path = destination.add(parts, missing, cluster_id, now_ms, self._scratch)
-            log.info("backup_written", file=path)
+            log.info("backup_written", file=redact(path, self._settings.to))
             paths = [*(old for _, old in earlier), path]
             complete = [one for one in paths if not one.endswith(_INCOMPLETE)]
             for old in paths[: -self._settings.keep]:

@@ -43,6 +43,10 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
             raise AlreadyExists(f"token {token.id} already exists; create another one")
         return known
     kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.limits.tokens_kept_ms))
+    if len(draft.access.tokens) < state.limits.tokens_max // 2:
+        # while there is room, the owner of an expired token is told that it has expired, and not that it is unknown
+        fresh = {one.id for one in kept}
+        kept = tuple(one for one in draft.access.tokens if one.id in fresh or _is_remembered(one, state.wall_ms))
     if len(kept) >= state.limits.tokens_max:
         raise ResourceExhausted(
             f"at most {state.limits.tokens_max} tokens can exist, including those that ended in the last "
@@ -50,6 +54,11 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
         )
     token = replace(token, created_at_ms=state.wall_ms)
     draft.access = replace(draft.access, tokens=(*kept, token))
+    if token.master:
+        others = set(command.masters) - {token.master}
+        for one in kept:
+            if one.master and one.master not in others and not one.revoked_at_ms:
+                revoke_token(draft, RevokeToken(one))
     return token
 
 
@@ -209,6 +218,12 @@ def _put(draft: Draft, token: AccessToken) -> AccessToken:
     others = (one for one in draft.access.tokens if one.id != token.id)
     draft.access = replace(draft.access, tokens=(*others, token))
     return token
+
+
+def _is_remembered(token: AccessToken, now_ms: int) -> bool:
+    """Whether a token has been expired for less time than it was valid."""
+    lifetime_ms = token.expires_at_ms - token.created_at_ms
+    return not token.revoked_at_ms and now_ms - token.expires_at_ms < lifetime_ms
 
 
 def _is_old(token: AccessToken, before_ms: int) -> bool:

@@ -72,6 +72,8 @@ container:
     {{- if not $hasHome }}
     - {name: HOME, value: /tmp}
     {{- end }}
+    {{- /* tasks have the user of the executor, so its tiflow settings must be hidden, too */}}
+    - {name: XDG_CONFIG_HOME, value: /data/.config}
   workingDir: /
   {{- end }}
   ports:
