@@ -30,6 +30,10 @@ def charge(name, data):
         print(name, tiflow.current_step().key, hashlib.sha256(data).hexdigest(), os.environ["CARD"], file=file)
 
 @tiflow.job
+def catalog():
+    return large()
+
+@tiflow.job
 def payment(name, data):
     tiflow.wait_for_signal("pay")
     charge(name, data)
@@ -40,7 +44,7 @@ def shipment(name):
 
 @tiflow.job(secrets={{"CARD": "default/card"}})
 def order(name, argument):
-    value = large()
+    value = large() + catalog.submit().result()
     payment.options(id=f"payment-{{name}}").submit(f"{{name}}/payment", value + argument).result()
     shipment.submit(f"{{name}}/shipment").result()
     charge.submit(f"{{name}}/order", value).result()

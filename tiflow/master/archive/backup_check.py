@@ -10,7 +10,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Schedule, group_spec
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import KeptResult, decode_results
+from tiflow.spec.model import KeptResult, Result, decode_results
 
 _KEYS_REMEDY = "use --keys DIR, where DIR has secret-keys/ and tls/ of an old master"
 
@@ -131,6 +131,10 @@ def _tasks_with_data_on_executors(state: State, job: Job) -> int:
         for _, row in state.results.of_group(job.uid, group.name):
             if row.outcome == "succeeded" and row.results:
                 results = decode_results(row.results)
-                kept = sum(1 << at for at, one in enumerate(results) if isinstance(one, KeptResult) and not one.url)
+                kept = sum(1 << at for at, one in enumerate(results) if _is_only_on_executor(one))
                 count += (kept & ~row.rerun_bits).bit_count()
     return count
+
+
+def _is_only_on_executor(result: Result) -> bool:
+    return isinstance(result, KeptResult) and not (result.url or result.is_blob)
