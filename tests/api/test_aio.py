@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import tiflow.aio
+from tests.api.conftest import TENANT
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.aio.cancel import Channel, Scope
 from tiflow.client.progress_bar import ProgressBar
@@ -64,7 +65,7 @@ async def test_the_same_scenario_runs_with_both_clients(cluster: Cluster, module
     assert (await get(job.logs()))[0].data == b"no\n"
     with pytest.raises(tiflow.NotFound):
         await get((await get(client.checkpoints("missing"))).list())
-    assert (await get(client.projects.set("p", weight=3))).weight == 3
+    assert (await get(client.projects.get(TENANT))).weight == 1
 
     job = await get(client.run_command(ENDLESS))
     with pytest.raises(tiflow.OutcomeUnknown, match=r"after 0\.01 s"):

@@ -41,7 +41,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     assert "next at " in cluster.cli("schedule", "resume", "nightly", check=True).stdout
     cluster.cli("schedule", "delete", "nightly", check=True)
     gone = cluster.cli("schedule", "get", "nightly")
-    assert (gone.returncode, "schedule nightly not found" in gone.stderr) == (3, True)
+    assert (gone.returncode, "schedule tenant:nightly not found" in gone.stderr) == (3, True)
     assert cluster.client().get(run).state == "Finished", "its jobs are kept"
 
 
@@ -96,7 +96,7 @@ def test_schedules_in_the_python_client(cluster: Cluster):
         schedules.create("sdk", TRUE, "* * * * *")
     handle = schedules.trigger("sdk")
     assert handle.wait(timeout_s=20).state == "Finished"
-    assert next(client.events(handle.id)).by == "schedule sdk, by admin"
+    assert next(client.events(handle.id)).by == "schedule tenant:sdk, by ada"
     assert [one.name for one in schedules.list()].count("sdk") == 1
     resumed = schedules.resume("sdk")
     assert resumed.next_at_ms is not None
@@ -118,10 +118,9 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
     words = ["--cron", "* * * * * *", "--file", str(tmp_path / "job.toml"), "--replace"]
     cluster.cli("schedule", "create", "deploy", *words, check=True)
 
-    assert eventually(lambda: schedules.get("deploy").note) == f"skipped: {run.id} has not ended"
+    assert eventually(lambda: schedules.get("deploy").note) == f"skipped: tenant:{run.id} has not ended"
     assert "Created  " in cluster.cli("schedule", "list", check=True).stdout
-    cluster.client().projects.set("other")
-    with pytest.raises(InvalidArgument, match="must be default, as before"):
-        schedules.create("deploy", replace(spec, project="other"), "@yearly", replace=True)
+    with pytest.raises(InvalidArgument, match="must be tenant, as before"):
+        schedules.update("deploy", spec=replace(spec, project="other"))
     schedules.delete("deploy")
     run.cancel()

@@ -272,7 +272,9 @@ class Recorder:
         for number in range(4):
             self.register(number, boot=0)
         self.use_rare_fields()
-        self.propose(SetProject("team", 90, 5_000, 50, 3), SetProject("gone"), DeleteProject("gone"))
+        self.propose(SetProject("team", 90, 5_000, 50, 3), SetProject("gone"), SetProject("going"))
+        self.propose(AddToken(AccessToken("going", b"0", "ci", "viewer", ("going",))), DeleteProject("going"))
+        self.propose(DeleteProject("gone"), DeleteProject("gone", has_no_jobs=True))
         for name in ("tick", "tock", "gone"):
             self.propose(self.schedule(name))
         self.propose(DeleteSchedule("gone"))
@@ -551,7 +553,10 @@ class Recorder:
 
     def use_tokens(self) -> None:
         old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key", authority="ca")
-        new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
+        new, in_file = (
+            AccessToken("new", b"2", "e7", "join"),
+            replace(old, id="file", is_in_file=True, is_deleted=True),
+        )
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         first, second = (AccessToken(id, b"4", "admin", "admin", master=f"{id}:1") for id in ("first", "second"))
         self.propose(AddToken(first, ("first:1",)), AddToken(second, ("second:1",)))
