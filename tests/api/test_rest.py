@@ -43,12 +43,13 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     assert http.send("POST", "jobs", body, idempotency_key="once")[0] == 409
 
 
+@pytest.mark.usefixtures("admin")  # only callers that see all projects get a total
 def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
     for number, action in enumerate(("pause", "cancel", "resume", "pause", "pause", "cancel")):
         http("POST", "jobs", WAITS | {"id": f"p{number}"})
         http("POST", f"jobs/p{number}/{action}")
 
-    for query, numbers in {"project=tenant": "543210", "state=Paused&state=Canceled": "54310", "q=p2": "2"}.items():
+    for query, numbers in {"project=default": "543210", "state=Paused&state=Canceled": "54310", "q=p2": "2"}.items():
         for size in (1, 2, 5_000):
             ids = http.all(f"jobs?{query}&page_size={size}", "jobs", "id")
             assert "".join(id[1] for id in ids if id[0] == "p") == numbers

@@ -8,6 +8,7 @@ from tiflow.base.values import format_address, is_loopback, is_wildcard, parse_a
 from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.rpc.server import AUTHORIZATION
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.names import qualified
 from tiflow.spec.overview import Dashboard
 from tiflow.spec.views import MasterInfo
 
@@ -20,6 +21,8 @@ def login_url(dashboard: str, token: str, job: str = "") -> str:
 
 
 def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: str, *, with_token: bool) -> Dashboard:
+    if job:  # the browser knows neither the context nor TIFLOW_PROJECT
+        job = qualified(job, channel.project)
     serving = [one for one in masters if one.http_address]
     if not serving:
         raise FailedPrecondition("no master that answers has a dashboard; start one with --http-addr HOST:10250")

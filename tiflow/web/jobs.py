@@ -79,7 +79,8 @@ class Checkpoints(Struct, frozen=True):
 
 
 class Jobs(Struct, frozen=True):
-    """Jobs, the newest first. `counts` is of all jobs, by state. `total` is null with filters other than `state`."""
+    """Jobs, the newest first. `counts` is of all jobs, by state. `total` is null with filters other than
+    `state`, and for callers that are limited to projects."""
 
     jobs: list[Job]
     next_page_token: str

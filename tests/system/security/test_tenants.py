@@ -2,9 +2,12 @@
 
 import os
 import re
+import sqlite3
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -198,3 +201,24 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     assert [both.get("archived").state, both.schedules.get("nightly").project] == ["Finished", other]
     blobs = api.FindBlobs(name, tuple(value._package.blobs()))
     eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
+
+
+def test_a_deleted_project_leaves_no_expired_job_in_the_metadata_database(tmp_path: Path):
+    def ids(database: Path) -> list[str]:
+        with closing(sqlite3.connect(database)) as connection:
+            return sorted(id for (id,) in connection.execute("SELECT id FROM jobs"))
+
+    config, mirror = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s"}}, tmp_path / "mirror"
+    with Cluster(masters=1, executors=0, metadata_url=f"sqlite:///{mirror}", master_config=config) as cluster:
+        admin = cluster.client()
+        for name in ("a", "a.b", "b"):
+            admin.projects.set(name)
+            admin.run_command(["true"], id="old", project=name).cancel()
+        with pytest.raises(tiflow.FailedPrecondition, match="has expired"):
+            eventually(lambda: not list(admin.results("a:old", outcomes=True)), within_s=60)
+
+        admin.projects.delete("a")
+        admin.projects.set("a")
+
+        assert [job.id for job in admin.list()] == ["b:old", "a.b:old"]
+        eventually(lambda: ids(mirror) == ["a.b:old", "b:old"])

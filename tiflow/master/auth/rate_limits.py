@@ -73,14 +73,14 @@ class Allowance:
 
 
 class RateLimits:
-    """The allowances of the active principals. Tokens with the same name share one, and so do the tasks of a
-    project."""
+    """The allowances of the active principals. Tokens with the same name and projects share one, and so do the
+    tasks of a project."""
 
     def __init__(self) -> None:
-        self._allowances: dict[tuple[str, str], Allowance] = {}
+        self._allowances: dict[tuple[str, str, tuple[str, ...]], Allowance] = {}
 
     def of(self, principal: Principal) -> Allowance:
-        key = principal.kind, principal.projects[0] if principal.kind == TASK else principal.name
+        key = principal.kind, "" if principal.kind == TASK else principal.name, principal.projects
         return self._allowances.get(key) or self._allowances.setdefault(key, Allowance())
 
     def forget_idle(self) -> None:
