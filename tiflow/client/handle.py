@@ -31,7 +31,7 @@ class JobHandle:
     """
 
     client: Client  #: client that submitted the job
-    id: str  #: job id; `PROJECT:ID` if the job is not in the client's current project
+    id: str  #: job id, which begins with its project and a colon if that is not the client's current project
     uid: int  #: unique number of the submission; a later job with the same id has another one
 
     def _ipython_display_(self) -> None:

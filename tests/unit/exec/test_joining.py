@@ -21,7 +21,9 @@ def test_an_executor_waits_while_its_certificate_seems_expired(tmp_path: Path, m
 
     issue(-1)
     monkeypatch.setattr(joining, "time", SimpleNamespace(time=time.time, sleep=lambda _: issue(1)))
+    monkeypatch.setattr(joining, "CALL_S", 0.01)  # no master answers
+    config = ExecutorConfig(join=("127.0.0.1:1",), advertise_addr="127.0.0.1:10241")
 
-    tls = joining.Enrollment(ExecutorConfig(advertise_addr="127.0.0.1:10241"), str(tmp_path)).wait()
+    tls = joining.Enrollment(config, str(tmp_path)).wait()
 
     assert tls.own()[1].name == "e0"
