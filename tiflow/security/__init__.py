@@ -14,7 +14,7 @@ A caller without a proof is refused, unless the process runs with the setting `i
 
 `rights` defines who may call a method. Request classes in `tiflow.rpc.api` declare their own right, and a table
 lists the rights of HTTP routes and protobuf methods. `audit` defines the lines of the audit log, and `files` writes
-files that only their owner may read.
+files that only their owner may read, and refuses files that another user could have planted.
 
 This package only defines and verifies. `tiflow.master.auth` enforces the rules on a master, and
 `tiflow.exec.net.gate` enforces them on an executor. Clients import these modules, so only `certificates` imports

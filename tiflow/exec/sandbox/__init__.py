@@ -6,10 +6,11 @@ applies the policy to itself after the fork, before it runs any code of a task. 
 
     policy       measures the kernel, and decides which means a level uses
     entry        applies the policy in a child, and caches what was built for a box
-    private_paths  lists the files of the user's other masters and executors, and hides them from running tasks
     landlock     rules for files, signals and access to other processes
     namespaces   private mounts, pids, IPC and network
     seccomp      refuses dangerous system calls
+
+Each master and executor of a user lists its files in `private_paths`, which hides them even from running tasks.
 
 A promise that the kernel cannot keep is logged and shown in the executor's labels. With `sandbox.require`, the
 executor refuses to start instead (`tiflow.exec.boxes.confinement`).
