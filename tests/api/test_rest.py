@@ -38,11 +38,12 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
     http("POST", f"{path}/retry", {"group": "a"})
     http("GET", f"{path}?wait=30s")
-    assert "retried/admin" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
+    assert "retried/ada" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
     assert (http("DELETE", path), http.send("GET", path)[0]) == ({}, 404)
     assert http.send("POST", "jobs", body, idempotency_key="once")[0] == 409
 
 
+@pytest.mark.usefixtures("admin")
 def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
     http("PUT", "projects/paged", {"weight": 2})
     for number, action in enumerate(("pause", "cancel", "resume", "pause", "pause", "cancel")):
@@ -168,7 +169,6 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),
         ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "must be a JSON object"),
         ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
-        ("POST", "executors/e1/drain", {"deadline_ms": 10**30}, 400, "too large"),
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
@@ -185,6 +185,13 @@ def test_errors_name_the_mistake(http: Http, method: str, path: str, body: Any, 
     assert (found, text in answer["message"]) == (status, True), answer
 
 
+@pytest.mark.usefixtures("admin")
+def test_a_number_that_only_json_can_hold_is_refused(http: Http):
+    status, answer = http.send("POST", "executors/e1/drain", {"deadline_ms": 10**30})
+    assert (status, "too large" in answer["message"]) == (400, True)
+
+
+@pytest.mark.usefixtures("admin")
 def test_other_sites_can_use_no_route(http: Http):
     for method, path in [*EACH, ("POST", "jobs/j/master/x"), ("GET", "jobs/j/workers/w/x"), ("GET", "/openapi.json")]:
         for host in ("evil.example", "127.0.0.1.evil.example", "localhost@evil.example", ""):
