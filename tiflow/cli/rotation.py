@@ -76,7 +76,9 @@ class Rotation:
     def rotate_secret_key(self) -> str:
         """Wait for all masters, rotate the key, wait until the other keys are deleted, and return the new id."""
         self._wait(lambda: self._lagging(self._master_hosts(), lambda host: ""))
-        key_id = self._masters.call(api.RotateSecretKey())
+        key_id, is_complete = "", False
+        while not is_complete:
+            key_id, is_complete = self._masters.call(api.RotateSecretKey(key_id))
 
         def problem(host: HostInfo) -> str:
             others = [f"secret-keys/{id}" for id in host.secret_keys if id != key_id]

@@ -891,11 +891,12 @@ class DeleteSecret(Request[None], frozen=True):
     name: Text
 
 
-class RotateSecretKey(Request[str], frozen=True):
-    """Encrypt all secrets with a new key, retire the other keys, and return the id of the new key. Each repetition
-    draws another key."""
+class RotateSecretKey(Request[tuple[str, bool]], frozen=True):
+    """Encrypt the next secrets with a new key. Return the id of that key, and whether all secrets use it, so that the
+    other keys are retired. Until then, repeat the request with that id."""
 
     right = Right(ADMIN)
+    key_id: Text = ""  #: "": draw a new key
 
 
 # ---- blobs; see `tiflow.store`

@@ -17,7 +17,6 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
-from tiflow.sched.apply.access import secrets_digest
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
@@ -566,8 +565,8 @@ class Recorder:
         self.propose(joiner, OpenJoining(1 << 42, ("m2:1",)), joiner, joiner, CloseJoining("a reason"), joiner)
         secret = Secret("default/db", "key", b"sealed", "admin", 1)
         self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
-        reseal = ResealSecrets("new", {secret.name: b"again"}, secrets_digest(self.machine.state.access), ("key",))
-        self.propose(reseal, reseal, PutSecret(secret))
+        reseal = ResealSecrets("new", {secret.name: (b"seal", b"again!")}, ("key",))
+        self.propose(reseal, reseal, replace(reseal, key_id="key"), PutSecret(secret))
         group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})
         self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))
         sent, pack = Files("/p", is_sent=True), Attachment(Blob("0" * 64, 10), "pack", 1, 2)

@@ -9,18 +9,19 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.support.ports import free_port
+from tests.unit.sched.support import Cluster
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import MasterSecurity
 from tiflow.errors import FailedPrecondition
+from tiflow.master.auth import secret_store
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.secret_store import SecretStore
-from tiflow.sched.apply.access import delete_secret, put_secret, reseal_secrets
-from tiflow.sched.state.commands import DeleteSecret, PutSecret
-from tiflow.sched.state.limits import ClusterLimits
-from tiflow.sched.state.model import Access, Secret
+from tiflow.sched.state.commands import FORMAT, DeleteSecret, PutSecret, ResealSecrets, SetFormat
+from tiflow.sched.state.model import ENTRY_BYTES_MAX, Secret
 from tiflow.security.certificates import Authority, create_authority, is_signed_by, issue
 from tiflow.security.principal import Principal
+from tiflow.spec.model import SECRET_BYTES_MAX
 
 
 def authority(directory: Path) -> Authority:
@@ -78,56 +79,78 @@ def test_a_master_follows_only_a_ca_that_continues_its_own(tmp_path: Path):
     assert (tmp_path / "data/admin-token").read_text().strip().endswith(new.fingerprint)
 
 
-class Master:
+class Master(Cluster):
     """A secret store with one peer, and a state to which a test applies commands in any order."""
 
     def __init__(self, directory: Path) -> None:
-        self.state = SimpleNamespace(access=Access(), limits=ClusterLimits(), wall_ms=1)
-        self.state.state = self.state  # it is also the draft and the replica
+        super().__init__()
+        self.apply(SetFormat(FORMAT))
         self.keys = SecretKeys(directory, ["peer"], SimpleNamespace(ask=AsyncMock(return_value=("of-peer",))))
-        self.store = SecretStore(self.state, self.keys, Mock())
+        self.store = SecretStore(self, self.keys, Mock())
 
     def seal(self, name: str, value: str) -> PutSecret:
-        return PutSecret(asyncio.run(self.store.seal(name, value, "ada")))
+        return PutSecret(asyncio.run(self.store.seal(f"default/{name}", value, "ada")))
+
+    def reseal(self, key_id: str = "") -> ResealSecrets:
+        return asyncio.run(self.store.reseal(key_id))
 
     def values(self) -> dict[str, str]:
+        """Return the secrets, after the retired keys are deleted."""
         asyncio.run(self.keys.delete(self.state.access.retired_keys))
-        return {name: self.store._open(secret) for name, secret in self.state.access.secrets.items()}
+        return {name.partition("/")[2]: self.store._open(one) for name, one in self.state.access.secrets.items()}
 
 
 def test_a_rotation_neither_undoes_nor_loses_a_concurrent_change(tmp_path: Path):
     master = Master(tmp_path)
-    for name in ("a/kept", "a/changed", "a/deleted"):
-        put_secret(master.state, master.seal(name, "old"))
+    for name in ("kept", "changed", "deleted"):
+        master.apply(master.seal(name, "old"))
+    late_put, first = master.seal("late", "value"), master.reseal()
 
-    before_put = asyncio.run(master.store.reseal())
-    put_secret(master.state, master.seal("a/changed", "new"))
-    assert not reseal_secrets(master.state, before_put)
-    before_delete = asyncio.run(master.store.reseal())
-    delete_secret(master.state, DeleteSecret("a/deleted"))
-    assert not reseal_secrets(master.state, before_delete)
+    master.apply(master.seal("changed", "new"))
+    master.apply(DeleteSecret("default/deleted"))
+    assert not master.apply(first)
+    assert master.values() == {"kept": "old", "changed": "new"}
+    assert master.apply(master.reseal(first.key_id))
+    assert master.apply(late_put) is None
+    assert master.apply(master.seal("late", "value")).key_id == first.key_id
 
-    late_put, rotation = master.seal("a/late", "value"), asyncio.run(master.store.reseal())
-    assert reseal_secrets(master.state, rotation)
-    assert put_secret(master.state, late_put) is None
-    assert put_secret(master.state, master.seal("a/late", "value")).key_id == rotation.key_id
-    assert master.values() == {"a/kept": "old", "a/changed": "new", "a/late": "value"}
-    assert [path.name for path in tmp_path.iterdir()] == [rotation.key_id]
+    assert master.values() == {"kept": "old", "changed": "new", "late": "value"}
+    assert [path.name for path in tmp_path.iterdir()] == [first.key_id]
     assert "of-peer" in master.state.access.retired_keys
+
+
+def test_all_secrets_stay_readable_when_a_rotation_of_several_commands_is_interrupted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    assert secret_store.RESEALED_MAX * (SECRET_BYTES_MAX + 1_024) < ENTRY_BYTES_MAX * 0.9
+    monkeypatch.setattr(secret_store, "RESEALED_MAX", 2)
+    master, values = Master(tmp_path), {name: f"value of {name}" for name in "abc"}
+    for name, value in values.items():
+        master.apply(master.seal(name, value))
+
+    for _ in range(2):
+        begun = master.reseal()
+        assert not master.apply(begun)
+        assert master.values() == values
+    assert master.apply(master.reseal(begun.key_id))
+
+    assert master.values() == values
+    assert [path.name for path in tmp_path.iterdir()] == [begun.key_id]
 
 
 def test_a_rotation_does_not_switch_to_a_key_that_another_rotation_has_retired(tmp_path: Path):
     master = Master(tmp_path)
-    first, second = asyncio.run(master.store.reseal()), asyncio.run(master.store.reseal())
+    first, second = master.reseal(), master.reseal()
 
-    assert reseal_secrets(master.state, second)
-    assert not reseal_secrets(master.state, first)
-    assert master.seal("a/b", "value").secret.key_id == second.key_id
+    assert master.apply(second)
+    with pytest.raises(FailedPrecondition, match="another rotation"):
+        master.apply(first)
+    assert master.seal("db", "value").secret.key_id == second.key_id
 
 
 def test_a_rotation_is_refused_while_the_key_of_a_secret_is_lost(tmp_path: Path):
     master = Master(tmp_path)
-    put_secret(master.state, PutSecret(Secret("a/lost", "unknown", b"sealed")))
+    master.apply(PutSecret(Secret("default/lost", "unknown", b"sealed")))
 
-    with pytest.raises(FailedPrecondition, match="secret a/lost: no master has its key"):
-        asyncio.run(master.store.reseal())
+    with pytest.raises(FailedPrecondition, match="secret default/lost: no master has its key"):
+        master.reseal()

@@ -39,12 +39,10 @@ class SecretService:
         project_of(request.name)
         await self._proposer.propose(DeleteSecret(request.name))
 
-    async def rotate_secret_key(self, request: api.RotateSecretKey, caller: Caller) -> str:
+    async def rotate_secret_key(self, request: api.RotateSecretKey, caller: Caller) -> tuple[str, bool]:
         await self._context.read()
-        command = await self._context.secrets.reseal()
-        if not await self._proposer.propose(command):
-            raise Unavailable("a secret was changed during the rotation of the key; try again")
-        return command.key_id
+        command = await self._context.secrets.reseal(request.key_id)
+        return command.key_id, await self._proposer.propose(command)
 
     async def write_secret_key(self, request: api.WriteSecretKey, caller: Caller) -> list[str]:
         await self._keys.store(request.key)

@@ -42,16 +42,15 @@ class SecretKeys:
             raise Unavailable("the key of the secrets cannot be stored on a majority of the masters; try again")
         return _id(key), key
 
-    async def draw(self) -> tuple[str, set[str]]:
-        """Store a new key on all masters. Return its id, and the ids of all other keys that any master has.
+    async def store_everywhere(self, key: bytes) -> tuple[str, set[str]]:
+        """Store a key on all masters. Return its id, and the ids of all other keys that any master has.
 
         Raises FailedPrecondition if another master does not store the key, and Unavailable if this one cannot."""
-        key = os.urandom(KEY_BYTES)
         await self.store(key)
         stored = await asyncio.gather(*(self._send(peer, key) for peer in self._peers))
         if missing := [peer for peer, ids in zip(self._peers, stored, strict=True) if not ids]:
             raise FailedPrecondition(
-                f"the new key cannot be stored on {', '.join(missing)}, so the secrets keep their key; check that "
+                f"the new key cannot be stored on {', '.join(missing)}; check that "
                 "each master runs and can write to its data directory, and try again"
             )
         return _id(key), set(self.known).union(*stored) - {_id(key)}

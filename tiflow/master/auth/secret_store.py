@@ -3,16 +3,17 @@
 import asyncio
 import os
 
-from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.audit import AuditLog
-from tiflow.master.auth.secret_keys import SecretKeys
+from tiflow.master.auth.secret_keys import KEY_BYTES, SecretKeys
 from tiflow.master.replica.replica import Replica
-from tiflow.sched.apply.access import secrets_digest, secrets_of
+from tiflow.sched.apply.access import secrets_of
 from tiflow.sched.state.commands import ResealSecrets
 from tiflow.sched.state.model import Job, Secret
 from tiflow.security.principal import Caller
 
 NONCE_BYTES = 12  #: random; see NIST SP 800-38D, 8.2.2
+RESEALED_MAX = 128  #: secrets in one command; at 32 KiB each, they fill half of an entry of the log
 FETCH_S = 1.0  #: interval at which a master looks for keys that it lacks, and deletes retired keys
 
 
@@ -30,23 +31,27 @@ class SecretStore:
         key_id, key = await self.keys.shared(self._used_keys(), self._replica.state.access.retired_keys)
         return Secret(name, key_id, _seal(key, name, value), by)
 
-    async def reseal(self) -> ResealSecrets:
-        """Store a new key on all masters, and return the command that switches all secrets to it.
+    async def reseal(self, key_id: str = "") -> ResealSecrets:
+        """Store a key on all masters, and return the command that switches the next secrets to it. Without `key_id`,
+        the key is a new one.
 
-        Nothing depends on the new key until that one command is applied, so an interrupted rotation only leaves an
-        unused key, which the next rotation retires. Raises FailedPrecondition and Unavailable."""
-        key_id, other_keys = await self.keys.draw()
-        access, key = self._replica.state.access, self.keys.known.get(key_id)
+        The other keys are retired only when no secret uses them. So an interrupted rotation leaves every secret
+        readable, and the next rotation retires its key. Raises FailedPrecondition and Unavailable."""
+        key = self.keys.known.get(key_id) if key_id else os.urandom(KEY_BYTES)
         if key is None:
-            raise Unavailable("another rotation of the key has just ended; try again")
-        if lost := [one.name for one in access.secrets.values() if one.key_id not in self.key_ids]:
+            raise FailedPrecondition(f"another rotation has retired the key {key_id[:16]}; try again")
+        key_id, other_keys = await self.keys.store_everywhere(key)
+        remaining = [one for one in self._replica.state.access.secrets.values() if one.key_id != key_id]
+        if lost := [one.name for one in remaining if one.key_id not in self.key_ids]:
             raise FailedPrecondition(
                 f"secret {lost[0]}: no master has its key, so it cannot be encrypted again; store or delete each "
                 "secret that `tiflow secret list` shows with `key lost`"
             )
-        sealed = {name: _seal(key, name, self._open(secret)) for name, secret in access.secrets.items()}
-        retired = (other_keys | self._used_keys()) - {key_id}
-        return ResealSecrets(key_id, sealed, secrets_digest(access), tuple(sorted(retired)))
+        sealed = {
+            one.name: (one.sealed[:NONCE_BYTES], _seal(key, one.name, self._open(one)))
+            for one in remaining[:RESEALED_MAX]
+        }
+        return ResealSecrets(key_id, sealed, tuple(sorted(other_keys)))
 
     def reveal(self, job: Job, sources: dict[str, str], executor: Caller) -> dict[str, str]:
         """Return the values of a job's stored secrets by variable, if none is `missing_secret`. Raises Rejected."""

@@ -1,11 +1,17 @@
 """Handlers for tokens, joining and secrets. Each replaces `State.access`, so that readers notice a change."""
 
-import hashlib
 from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from tiflow.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    Unauthenticated,
+)
 from tiflow.sched.apply.projects import check_not_deleted
 from tiflow.sched.state.commands import (
     AddToken,
@@ -21,7 +27,6 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
-    Access,
     AccessToken,
     Group,
     Job,
@@ -150,22 +155,19 @@ def delete_secret(draft: Draft, command: DeleteSecret) -> None:
 
 
 def reseal_secrets(draft: Draft, command: ResealSecrets) -> bool:
-    """Return whether the secrets were replaced."""
-    access = draft.access
-    if command.replaces != secrets_digest(access) or command.key_id in access.retired_keys:
-        return False
-    secrets = {
-        name: replace(secret, key_id=command.key_id, sealed=command.sealed[name])
-        for name, secret in access.secrets.items()
-    }
-    retired = tuple(dict.fromkeys((*command.retired_keys, *access.retired_keys)))
-    draft.access = replace(access, secrets=secrets, retired_keys=retired[: draft.state.limits.secrets_max])
-    return True
-
-
-def secrets_digest(access: Access) -> bytes:
-    """Return a value that changes whenever a secret is stored or deleted, because each has a random nonce."""
-    return hashlib.sha256(b"".join(access.secrets[name].sealed for name in sorted(access.secrets))).digest()
+    """Return whether the rotation is complete."""
+    access, secrets = draft.access, dict(draft.access.secrets)
+    if command.key_id in access.retired_keys:
+        raise FailedPrecondition(f"another rotation has retired the key {command.key_id}; try again")
+    for name, (old_nonce, sealed) in command.sealed.items():
+        if name in secrets and secrets[name].sealed.startswith(old_nonce):
+            secrets[name] = replace(secrets[name], key_id=command.key_id, sealed=sealed)
+    is_complete = all(one.key_id == command.key_id for one in secrets.values())
+    retired = access.retired_keys
+    if is_complete:
+        retired = tuple(dict.fromkeys((*command.retired_keys, *retired)))[: draft.state.limits.secrets_max]
+    draft.access = replace(access, secrets=secrets, retired_keys=retired)
+    return is_complete
 
 
 def secrets_of(state: Tables, project: str, sources: Iterable[str]) -> list[Secret]:

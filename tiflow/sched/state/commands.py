@@ -559,12 +559,11 @@ class DeleteSecret(Record, frozen=True, tag=53):
 
 
 class ResealSecrets(Record, frozen=True, tag=78):
-    """Replace all secrets by the same values under a new key, and retire the other keys. Ignored if a secret has
-    changed since the leader has read it, or if another rotation has retired the new key."""
+    """Replace some secrets by the same values under a new key. If all secrets then use that key, retire the other
+    keys. A secret that has changed since the leader has read it is skipped. Idempotent."""
 
     key_id: str
-    sealed: dict[str, bytes]  #: by the name of the secret
-    replaces: bytes  #: `secrets_digest` of the secrets that the leader has read
+    sealed: dict[str, tuple[bytes, bytes]]  #: by name: the nonce of the old `Secret.sealed`, and the new `sealed`
     retired_keys: tuple[str, ...]
 
 
