@@ -18,6 +18,7 @@ from tiflow.sched.state.commands import (
     AddGroup,
     BlockTasks,
     CancelJob,
+    CancelTasks,
     DeleteJob,
     DeleteSchedule,
     FireSchedule,
@@ -222,6 +223,16 @@ def test_a_project_with_many_stalled_tasks_leaves_the_slots_to_others(cluster):
     assert reasons(cluster, job.uid)[0][1].startswith("4 tasks of project a wait for room")
     cluster.event(placed[0], "succeeded")
     assert [row.job_id for row in cluster.schedule()] == ["j"]
+
+
+def test_canceled_tasks_and_fences_cannot_exceed_the_quota(cluster):
+    job = submit(cluster, "j", groups=(replace(GROUP, count=1_000_000),))
+    cluster.apply(SetProject("a", memory_bytes_max=used(cluster) + KIB))
+
+    with pytest.raises(QuotaExceeded):
+        cluster.apply(CancelTasks(job.uid, "g", 1, 1_000_000))
+    fill(lambda number: cluster.apply(WriteCheckpoints(job.uid, f"holder-{number}", 1)))
+    cluster.apply(CancelJob("j"))
 
 
 def test_a_full_pool_can_replace_its_groups(cluster):

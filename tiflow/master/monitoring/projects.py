@@ -4,14 +4,14 @@ Prometheus' `increase()` misses the first value of a new series. So a project ge
 which shows its counters at 0; until then it counts as "other". Counts never move between labels.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from heapq import nlargest
 from typing import Final
 
 from tiflow.daemon.histogram import DURATION_S, Histogram
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.sched.state.model import JOB_TERMINAL
-from tiflow.sched.state.quota import memory_quota
+from tiflow.sched.state.quota import data_quota, memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
 
@@ -47,12 +47,13 @@ class ProjectMetrics:
 
     def _assign_labels(self, state: Tables) -> None:
         labeled, before_ms = self._labeled, state.now_ms - IDLE_MS
-        idle = [name for name, one in labeled.items() if one.active_at_ms < before_ms and name not in state.usage]
+        active = {name: usage for name, usage in state.usage.items() if usage.jobs}
+        idle = [name for name, one in labeled.items() if one.active_at_ms < before_ms and name not in active]
         sizes = dict.fromkeys(self._unlabeled, 0)
         self._unlabeled = {}
         if len(labeled) < LABELS_MAX and len(state.projects) < LABELS_MAX:  # all fit, so they need not be active
             sizes |= dict.fromkeys(state.projects, 0)
-        sizes |= {name: usage.waiting + usage.running for name, usage in state.usage.items()}
+        sizes |= {name: usage.waiting + usage.running for name, usage in active.items()}
         candidates = [name for name in sizes if name not in labeled and name != OTHER]
         for name in nlargest(LABELS_MAX - len(labeled) + len(idle), candidates, key=sizes.__getitem__):
             if len(labeled) >= LABELS_MAX:
@@ -76,6 +77,8 @@ class ProjectMetrics:
         running = {name: state.usage_of(name).running for name in self._labeled}
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
+
+    def write_quotas(self, page: MetricsPage, state: Tables, needed_bytes: Mapping[str, int]) -> None:
         memory = {name: state.usage_of(name).memory_bytes for name in self._labeled}
         memory[OTHER] = state.memory_bytes - sum(memory.values())
         page.gauge(
@@ -83,12 +86,9 @@ class ProjectMetrics:
         )
         quotas = {name: memory_quota(state, name) for name in self._labeled}
         page.gauge("tiflow_memory_quota_bytes", "Quota of memory", quotas, "project")
-
-    def write_data(
-        self, page: MetricsPage, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]
-    ) -> None:
-        sizes = {name: needed_bytes.get(name, 0) for name in self._labeled}
-        sizes[OTHER] = sum(needed_bytes.values()) - sum(sizes.values())
+        sizes = {name: needed_bytes.get(name, 0) + state.usage_of(name).file_bytes for name in self._labeled}
+        file_bytes = sum(one.file_bytes for one in state.usage.values())
+        sizes[OTHER] = sum(needed_bytes.values()) + file_bytes - sum(sizes.values())
         page.gauge("tiflow_data_bytes", "Data that jobs, schedules and clients need", sizes, "project")
-        quotas = {name: quota_bytes(name) for name in self._labeled}
+        quotas = {name: data_quota(state, name) for name in self._labeled}
         page.gauge("tiflow_data_quota_bytes", "Quota of data", quotas, "project")

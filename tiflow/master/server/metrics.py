@@ -127,7 +127,7 @@ class Monitoring:
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.leases.age_s())
             gauges.write_data(page, state, leader.blobs)
             if leader.blobs.census.knows_projects:
-                self._work.projects.write_data(page, leader.blobs.catalog.needed_bytes, leader.blobs.quota_bytes)
+                self._work.projects.write_quotas(page, state, leader.blobs.catalog.needed_bytes)
         self._write_clocks(page, leader)
         page.counter("tiflow_sessions_opened_total", "Sessions that executors have opened", self.grpc.sessions)
         page.gauge("tiflow_events_subscribers", "Open event streams", self._feed.subscribers)

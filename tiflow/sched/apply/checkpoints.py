@@ -5,6 +5,7 @@ A large value is a file on a majority of the masters before its command is propo
 no checkpoint has, without a clock and without asking another master.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
@@ -36,7 +37,7 @@ def write_checkpoints(draft: Draft, command: WriteCheckpoints) -> None:
         fences = _raise_fence(state, command)
     if any(one.file and is_garbage(state, one.file) for one in command.puts):
         raise FailedPrecondition("the value of a checkpoint was deleted before it was copied")
-    _check_limits(state, uid, values)
+    _check_limits(state, uid, values, fences)
     draft.checkpoints.append(CheckpointChange(uid, values, fences))
     draft.files_from = max(state.files_from, command.files_from)
 
@@ -84,7 +85,7 @@ def _is_removed(state: Tables, uid: int, holder: str) -> bool:
     return group is None or str(group.position) != position
 
 
-def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None]) -> None:
+def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None], fences: Iterable[str]) -> None:
     job, limits = state.checkpoints.of(uid), state.limits
     old = [job.values[key] for key in values if key in job.values]
     new = [saved for saved in values.values() if saved is not None]
@@ -96,5 +97,6 @@ def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None]) -> N
             f"the checkpoints of a job can have at most {limits.job_checkpoint_bytes_max} bytes; delete some"
         )
     inline_bytes = sum(len(one.value) for one in new) - sum(len(one.value) for one in old)
-    need = Need(ROW_BYTES * keys + inline_bytes, data_bytes=size - inline_bytes)
+    rows = keys + sum(holder not in job.fences for holder in fences)
+    need = Need(ROW_BYTES * rows + inline_bytes, data_bytes=size - inline_bytes)
     check_quota(state, state.jobs[state.job_ids[uid]].spec.project, need, Level.RUNNING)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.jobs import close_job
+from tiflow.sched.apply.projects import check_rows_fit
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import AddGroup, CancelTasks, CloseGroups
@@ -90,9 +91,13 @@ def close_groups(draft: Draft, command: CloseGroups) -> bool:
 
 def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], ...]:
     """Cancel tasks. Return the ranges of the waiting ones."""
-    if (job := draft.state.job_of(command.uid)) is not None:
-        _check_client_decides(job)
-    return revoke(draft, (command.uid, command.group), command.start, command.stop, force=command.force)
+    job = draft.state.job_of(command.uid)
+    if job is None:
+        return ()
+    _check_client_decides(job)
+    ranges = revoke(draft, (command.uid, command.group), command.start, command.stop, force=command.force)
+    check_rows_fit(draft, job)
+    return ranges
 
 
 def revoked_ranges(state: Tables, key: GroupKey, start: int, stop: int) -> tuple[tuple[int, int], ...]:

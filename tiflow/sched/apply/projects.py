@@ -3,8 +3,8 @@
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.state.commands import DeleteProject, SetProject
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Project
-from tiflow.sched.state.quota import Level, check_quota
+from tiflow.sched.state.model import Job, Project
+from tiflow.sched.state.quota import CHUNK_BYTES, ROW_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec
@@ -37,6 +37,13 @@ def delete_project(draft: Draft, command: DeleteProject) -> None:
     if command.name not in state.projects and command.name != DEFAULT_PROJECT:
         raise NotFound(f"project {command.name[:140]} not found; `tiflow project list` lists the projects")
     draft.projects[command.name] = None
+
+
+def check_rows_fit(draft: Draft, job: Job) -> None:
+    """Raise QuotaExceeded if there is no room for the rows with which a request has marked some tasks of a job."""
+    chunks = sum(key not in draft.state.ended for key in draft.ended)
+    retries = sum(-1 if row is None else 1 for row in draft.retries.values())
+    check_quota(draft.state, job.spec.project, Need(CHUNK_BYTES * chunks + ROW_BYTES * retries), Level.DONE)
 
 
 def check_job_fits(state: Tables, spec: JobSpec, memory_bytes: int = 0, level: Level = Level.SUBMITTED) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.jobs import find_job, with_deadlines
-from tiflow.sched.apply.projects import check_job_fits
+from tiflow.sched.apply.projects import check_job_fits, check_rows_fit
 from tiflow.sched.apply.step_retry import retry_durable
 from tiflow.sched.apply.tasks import failed_bits
 from tiflow.sched.state import bitsets
@@ -67,6 +67,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
             job = _drop_failed_rows(draft, job, group)
     if not again:
         raise FailedPrecondition(f"job {job.id}: no task to retry, because all selected tasks have succeeded")
+    check_rows_fit(draft, job)
     failed = sum(draft.groups[job.uid, group.name].failed for group in groups)
     draft.jobs[job.id] = replace(job, retry_token=command.token, failed_before=failed)
     draft.add_event(job.uid, JobEvent("retried"))
