@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from tiflow.sched.apply.projects import check_not_deleted
 from tiflow.sched.state.commands import (
     AddToken,
     AdmitExecutor,
@@ -42,6 +43,8 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
         if known.digest != token.digest:
             raise AlreadyExists(f"token {token.id} already exists; create another one")
         return known
+    for project in token.projects:
+        check_not_deleted(state, project)
     kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.limits.tokens_kept_ms))
     if len(draft.access.tokens) < state.limits.tokens_max // 2:
         # while there is room, the owner of an expired token is told that it has expired, and not that it is unknown
@@ -123,6 +126,7 @@ def put_secret(draft: Draft, command: PutSecret) -> Secret | None:
     limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
     secrets = draft.access.secrets | {secret.name: secret}
     project = secret.name.partition("/")[0]
+    check_not_deleted(draft.state, project)
     sizes = [len(one.sealed) for one in secrets.values() if one.name.startswith(f"{project}/")]
     if len(sizes) > limits.secrets_max or sum(sizes) > limits.secrets_bytes_max:
         raise ResourceExhausted(

@@ -403,6 +403,8 @@ class AccessToken(Record, frozen=True):
     revoked_at_ms: Millis = 0
     used_by: bytes = b""  #: digest of the key of the executor that has joined with it
     is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+    #: whether it was deleted with its only project. It stays for a while as a revoked token, so that its streams end
+    is_deleted: bool = False
     authority: str = ""  #: fingerprint of the CA, with which the text of the token ends; "": none, or unknown
     master: str = ""  #: address of the master that has it as its own token of an administrator
 
@@ -451,6 +453,10 @@ class Access(Record, frozen=True):
     revoked_revision: int = 0  #: of the last command that took rights away
     secrets: dict[str, Secret] = {}  #: by name
     open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
+    #: when each project was last deleted, by the wall clock. Older certificates that name the project are refused
+    deleted_projects: dict[str, Millis] = {}
+    #: deleted projects that may still have ended jobs. Their names cannot be used until these jobs are deleted, too
+    deleting_projects: tuple[str, ...] = ()
     retired_keys: tuple[str, ...] = ()  #: ids of keys that no secret may use again; each master deletes them
 
     def token(self, id: str) -> AccessToken | None:
