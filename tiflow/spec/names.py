@@ -1,7 +1,7 @@
 """Job ids and schedule names, which are unique within their project. Decision 57 has the reasons.
 
 A caller writes `NAME` for a job or schedule of its current project, and `PROJECT:NAME` for any project. The masters
-store one *key* for both: `PROJECT:NAME`, or only `NAME` in the default project. `master.api.naming` converts the
+store one *key* for both: `PROJECT:NAME`, or only `NAME` in the default project. `master.views.naming` converts the
 names in each request to keys, and the keys in each reply back to names. Everything behind it, from the replicated
 state to the archive and the executors, sees only keys.
 """

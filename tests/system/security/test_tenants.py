@@ -214,8 +214,7 @@ def test_a_deleted_project_leaves_no_expired_job_in_the_metadata_database(tmp_pa
         for name in ("a", "a.b", "b"):
             admin.projects.set(name)
             admin.run_command(["true"], id="old", project=name).cancel()
-        with pytest.raises(tiflow.FailedPrecondition, match="has expired"):
-            eventually(lambda: not list(admin.results("a:old", outcomes=True)), within_s=60)
+        eventually(lambda: (status := admin.cluster_status()).pruned == 3 and not status.archived, within_s=30)
 
         admin.projects.delete("a")
         admin.projects.set("a")

@@ -6,6 +6,7 @@ request, declare its class, write the method, and add a row to `handlers.py`.
 
 A handler has the form `async def cancel_job(self, request, caller)`. When it runs, `tiflow.master.server.requests`
 has already checked the caller's role, and `authorization.py` has checked that the caller may use the job's project.
+Job ids and schedule names arrive as keys, which include their project (`tiflow.spec.names`).
 
 Handlers follow three rules:
 

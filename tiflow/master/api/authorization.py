@@ -20,7 +20,7 @@ from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right
 from tiflow.spec import names
-from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP
+from tiflow.spec.model import MASTER_GROUP
 
 
 async def check_projects(context: Context, principal: Principal, right: Right, request: Any) -> None:
@@ -170,13 +170,3 @@ def field(request: Any, path: str, default: Any) -> Any:
 
 
 _getter = cache(attrgetter)
-
-
-def own_project(principal: Principal, project: str) -> str:
-    """Return the project of a new job or of data, for which `default` means that none was named. Raises
-    InvalidArgument."""
-    if project != DEFAULT_PROJECT:
-        return project
-    if not principal.default_project:
-        raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
-    return principal.default_project

@@ -7,10 +7,10 @@ import grpc
 from msgspec.structs import asdict
 
 from tiflow.master.api.masters import MasterService
-from tiflow.master.api.naming import with_names
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.context import Context, reads_stale
+from tiflow.master.views.naming import with_names
 from tiflow.rpc import api
 from tiflow.security.principal import Caller
 from tiflow.spec.overview import ClusterOverview, Overview

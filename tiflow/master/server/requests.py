@@ -31,12 +31,12 @@ from tiflow.master.api.authorization import (
     with_allowed_waiter,
 )
 from tiflow.master.api.handlers import Handler
-from tiflow.master.api.naming import with_keys, with_names
 from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import Context, reads_stale
 from tiflow.master.events.feed import Feed
+from tiflow.master.views.naming import with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
     CloneJob,

@@ -11,6 +11,7 @@ same way for an archived job, which is loaded as a small state of its own.
     failed_jobs.py    remembers the newest failed jobs, for the overview
     wait_reasons.py   picks the main reason why a job waits
     schedules.py      schedules and their runs
+    naming.py         converts the keys of jobs and schedules to the names that a caller uses, and back
 
 A list may be long, so the conversions that walk over many records yield to the event loop (`tiflow.daemon.pacing`).
 """

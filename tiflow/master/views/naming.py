@@ -3,13 +3,14 @@
 A request declares its names in its `Right`. A reply needs a row in `_FIELDS`.
 """
 
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from tiflow.master.api.authorization import field, own_project
+from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
-from tiflow.security.principal import Caller
+from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.attempts import PlacedTask
 from tiflow.spec.events import ClusterEvent, EventBatch
@@ -44,7 +45,7 @@ def with_keys(request: Any, caller: Caller) -> Any:
     rights, and does not read the state. Raises InvalidArgument."""
     right, current = request.right, caller.current_project
     if right.project:
-        return _with(request, right.project, own_project(caller.principal, field(request, right.project, "")))
+        return _with(request, right.project, _own_project(caller.principal, attrgetter(right.project)(request)))
     if type(request) is api.WatchEvents:
         return _with(request, "job", names.resolve(request.job, current))
     if type(request) is api.ListJobs:
@@ -53,21 +54,31 @@ def with_keys(request: Any, caller: Caller) -> Any:
         return _with(request, "filter.schedule", names.resolve(request.filter.schedule, current))
     if right.spec:  # all names of the request are in the project of the job
         path = right.schedule or "spec.id"
-        name, current = field(request, path, ""), request.spec.project
+        name, current = attrgetter(path)(request), request.spec.project
         if current == DEFAULT_PROJECT:
-            current = names.project_in(name, "") or own_project(caller.principal, current)
+            current = names.project_in(name, "") or _own_project(caller.principal, current)
         request = _with(request, "spec.project", current)
         request = _with(request, path, names.new_key(path.removeprefix("spec."), name, current))
     if path := right.job or right.schedule:
-        key = names.resolve(field(request, path, ""), current)
+        key = names.resolve(attrgetter(path)(request), current)
         request = _with(request, path, key)
         if hasattr(request, "new_id"):
             request = _with(request, "new_id", names.new_key("id", request.new_id, names.project_in(key)))
     return request
 
 
+def _own_project(principal: Principal, project: str) -> str:
+    """Return the project of a new job or of data, for which `default` means that none was named. Raises
+    InvalidArgument."""
+    if project != DEFAULT_PROJECT:
+        return project
+    if not principal.default_project:
+        raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
+    return principal.default_project
+
+
 def _with(record: Any, path: str, value: str) -> Any:
-    if field(record, path, "") == value:
+    if attrgetter(path)(record) == value:
         return record
     name, _, rest = path.partition(".")
     changed = _with(getattr(record, name), rest, value) if rest else value
