@@ -86,7 +86,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/tasks.py", "if free[project] < place.stop - place.start:", "if False:"),
     ("state/quota.py", "jobs_max < jobs + need.jobs", "jobs_max < jobs"),
     ("state/quota.py", "< usage.waiting + need.tasks", "< need.tasks"),
-    ("apply/projects.py", "if live and command.name != DEFAULT_PROJECT:", "if False:"),
+    ("apply/projects.py", "if live := state.usage_of(name).jobs:", "if False:"),
     ("apply/jobs.py", "    check_job_fits(state,", "    (lambda *_: None)(state,"),
     ("state/commit.py", "job, _is_active(job) - _is_active(old)", "job, not old"),
     # the total size of specs
