@@ -438,7 +438,8 @@ class Projects:
     async def get(self, name: str) -> ProjectInfo:
         """Return a project with its quotas and their usage. Raises NotFound."""
     async def delete(self, name: str) -> None:
-        """Delete a project. The default project is reset to its defaults instead."""
+        """Delete a project with its tokens, secrets, schedules and ended jobs. A token with several projects loses
+        this one. The default project is reset to its default quotas instead."""
 
 class Checkpoints:
     """The checkpoints of a job, for asyncio."""

@@ -115,6 +115,13 @@ def test_an_executor_cannot_be_another_one(callers: Callers):
     job.cancel()
 
 
+def placements(callers: Callers) -> list[int]:
+    """Return the numbers of all placements that run now."""
+    numbers = [task.placement for task in callers.admin.executor_tasks("e1")]
+    assert numbers
+    return numbers
+
+
 def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers):
     groups = [{"name": name, "argv": ["true"], "outputs": ["*"]} for name in ("a", "b")]
     groups.append({"name": "c", "argv": ["sleep", "600"], "after": ["a", "b"], "inputs": [{"group": "a"}]})
@@ -123,7 +130,7 @@ def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers
 
     def finds(executor: str, uid: int, group: str) -> bool:
         masters = callers.client(callers.certificate(named(executor)))._masters
-        for placement in range(1, 100):
+        for placement in placements(callers):
             with suppress(PermissionDenied):
                 return bool(masters.call(api.FindOutputs(uid, group, placement)).tasks)
         return False
@@ -231,7 +238,7 @@ def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: C
     job = callers.admin.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000})
     eventually(lambda: job.info().running == 2)
     hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
-    events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in range(500)]
+    events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in placements(callers)]
     messages = {"hello": hello}, {"events": pb.Events(seq=1, events=events)}, {"goodbye": {}}
 
     with open_channel(callers.leader, callers.certificate(named("e8")), []) as channel:

@@ -11,6 +11,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply import machine
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
+from tiflow.sched.state import quota, step_table
 from tiflow.sched.state.commands import (
     FORMAT,
     AnyCommand,
@@ -133,6 +134,7 @@ def formats(annotation: Any, outer: tuple[type, ...] = ()) -> set[int]:
     return found
 
 
+SIZES = {"JOB_BYTES": 10_240, "GROUP_BYTES": 1_024, "CHUNK_BYTES": 1_024, "ROW_BYTES": 300, "RECORD_BYTES": 200}
 IMPORTED = """
 import ast, re, sys
 import tiflow.sched.apply.machine
@@ -149,7 +151,14 @@ def test_apply_uses_no_limit_of_the_release():
     """Limits may differ between releases. Those that `apply` needs are in the state (`ClusterLimits`)."""
     done = subprocess.run([sys.executable, "-c", IMPORTED], capture_output=True, text=True, check=True)
 
-    assert set(done.stdout.split()) <= {"AMOUNT_MAX"}, "a constant of msgpack"
+    assert set(done.stdout.split()) <= {"AMOUNT_MAX", *SIZES}, "a constant of msgpack, and those of the format"
+
+
+def test_the_sizes_of_records_are_a_part_of_the_format():
+    """Masters whose sizes differ would disagree about whether a command fits a quota."""
+    found = vars(quota) | vars(step_table)
+
+    assert {name: found[name] for name in SIZES} == SIZES
 
 
 def test_a_format_never_decreases_and_survives_a_snapshot(monkeypatch: pytest.MonkeyPatch):

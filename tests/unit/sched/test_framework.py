@@ -347,14 +347,14 @@ def test_invalid_workers_are_rejected(cluster, group, message):
         cluster.apply(StartWorkers(job.uid, 1, group))
 
 
-def test_workers_are_limited_like_groups_of_pools_and_by_the_quotas_of_the_project(cluster, monkeypatch):
+def test_workers_are_limited_like_groups_of_pools_and_by_the_quotas_of_the_project(cluster):
     job = submit(cluster)
     place(cluster, job, cluster.register())
     cluster.limit(pool_groups_max=2)
     start(cluster, job)
     with pytest.raises(ResourceExhausted, match="job j can have at most 2 groups"):
         start(cluster, job, "x")
-    monkeypatch.undo()
+    cluster.limit(pool_groups_max=3)
     cluster.apply(SetProject("default", tasks_max=2))
     with pytest.raises(ResourceExhausted, match="default"):
         start(cluster, job, "x")
