@@ -19,6 +19,7 @@ _HABITS = {
     "logs": "log",
     "log": "logs",
 }
+PROJECT_HINT = "write PROJECT:ID for a job or schedule of another project, or set TIFLOW_PROJECT"
 
 
 class Command(click.Command):
@@ -42,6 +43,14 @@ class Command(click.Command):
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         return [*super().get_params(ctx), *self._output, *(() if self.local else CONNECTION)]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if error.option_name == "--project" and not self.local:
+                ctx.fail(f"--project: this command does not have it; {PROJECT_HINT}")
+            raise
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         own = [one for one in self.get_params(ctx) if one not in (*self._output, *CONNECTION)]

@@ -1,5 +1,6 @@
 """`tiflow project`: quotas and shares of the slots."""
 
+import sys
 from typing import TYPE_CHECKING
 
 import click
@@ -103,7 +104,8 @@ def get(names: tuple[str, ...]) -> int:
 
 @project.command()
 @click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
-def delete(names: tuple[str, ...]) -> int:
+@click.option("-y", "--yes", is_flag=True, help="Do not ask on a terminal.")
+def delete(names: tuple[str, ...], yes: bool) -> int:
     """Delete projects with their tokens, secrets, schedules and jobs.
 
     All jobs must have ended. A token with several projects loses the deleted ones. `default` is reset instead.
@@ -111,6 +113,10 @@ def delete(names: tuple[str, ...]) -> int:
     \b
     Example: tiflow project delete research
     """
+    if not yes and sys.stdin.isatty():
+        question = f"Delete {', '.join(names)} for good, with all tokens, secrets, schedules, jobs and results?"
+        if not click.confirm(question, err=True):
+            raise click.ClickException("not confirmed; nothing has changed")
 
     def delete_one(name: str) -> Deleted:
         connect().projects.delete(name)

@@ -160,4 +160,4 @@ class Context:
 
 
 def job_not_found(job_id: str) -> NotFound:
-    return NotFound(f"job {job_id} not found; `tiflow job list` lists the jobs")
+    return NotFound(f"job {job_id} not found; `tiflow job list` lists the jobs of all your projects")

@@ -15,7 +15,7 @@ from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
-from tiflow.daemon.tasks import Scope
+from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.api.handlers import Services
 from tiflow.master.api.open_join import OpenJoinService
@@ -100,7 +100,8 @@ async def _serve(config: MasterConfig, *, restore: bool) -> int:
         await master.start(stack)
         if is_temporary(config.data_dir):
             log.warning("data_dir_is_temporary", data_dir=config.data_dir, reason=TEMPORARY_WARNING)
-        await stopping.wait()
+        # not in the background, where the end of a master that was replaced or copied would be logged like a bug
+        await first(stopping.wait(), master.context.raft.watch_address())
         log.info("master_stopping")
     return 0
 
@@ -220,7 +221,6 @@ class _Master:
         """Yield the background loops that every master runs, whatever its role."""
         context = self.context
         yield self._raise_fatal_error()
-        yield context.raft.watch_address()
         yield context.comparison.run()
         yield context.clocks.run()
         yield context.secrets.run()

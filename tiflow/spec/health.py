@@ -99,14 +99,13 @@ def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
     if len(voters) < len(masters):
         lacking = [f"master {one.name} is down" for one in masters if not one.reachable]
         lacking += [f"master {one.name} is catching up and cannot vote" for one in masters if one.learner]
-        lacking += [
-            f"master {one.name} joins when all other masters run with the same peers"
-            for one in masters
-            if one.role == "forming"
-        ]
+        forming = [one.name for one in masters if one.role == "forming"]
+        lacking += [f"master {name} waits for masters that have other peers, which its log names" for name in forming]
         majority = majority_of(masters)
         needed = f"{majority} of {', '.join(voters)}" if len(voters) > majority else " and ".join(voters)
         advice = "" if len(voters) > majority else ", so do not stop them"
+        if forming and advice:
+            advice = ", so begin a `tiflow cluster hold` before you restart them with the new peers"
         yield f"{', '.join(lacking)}; a majority needs {needed}{advice}"
     for one in masters:
         if one.disk != "ok" and one is not leader:

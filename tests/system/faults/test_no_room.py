@@ -58,7 +58,7 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
         wait_for_reason(client, job.id, "has no room for")
 
     assert client.run_command(["true"], project="other").wait().state == "Finished"
-    assert "for room: a value of a step" in cluster.cli("job", "get", jobs["call"].id).stdout
+    assert "no room: a value of a step" in cluster.cli("job", "get", jobs["call"].id).stdout
     eventually(lambda: "has no room for" in cluster.cli("status").stdout)
     jobs["gone"].cancel()
     assert jobs["gone"].wait().state == "Canceled"

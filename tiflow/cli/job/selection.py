@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from tiflow.cli.command import PROJECT_HINT
 from tiflow.cli.connection import connect
 from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
 from tiflow.cli.job.listing import print_jobs
@@ -61,6 +62,8 @@ def select(
 ) -> Selection:
     """Return the jobs to change. A dry run prints them, and ends the command."""
     named = [f"--{name}" for name, value in filters.items() if value]
+    if "--project" in named and not by_filter:
+        raise click.UsageError(f"--project: needs --all, and no ids; {PROJECT_HINT}")
     if named and not by_filter:
         raise click.UsageError(f"{named[0]}: needs --all, and no ids")
     if bool(ids) == by_filter:

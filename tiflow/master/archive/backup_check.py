@@ -12,7 +12,7 @@ from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import KeptResult, Result, decode_results
 
-_KEYS_REMEDY = "use --keys DIR, where DIR has secret-keys/ and tls/ of an old master"
+_KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are copies from an old master"
 
 
 class Problem(Struct, frozen=True):
@@ -58,7 +58,9 @@ def problems(state: State, available: Available) -> Iterator[Problem]:
         if isinstance(owner, Job):
             yield from _of_job(state, owner, available)
     for name, key_id in sorted(locked.items()):
-        reason = f"is encrypted with the key {key_id}, which is in no backup"
+        reason = f"is encrypted with the key secret-keys/{key_id}, which is in no backup"
+        if key_ids is not None:
+            reason += ", and not among the given keys"
         remedy = f"{_KEYS_REMEDY}, or run `tiflow secret put {name}` after the restore"
         yield Problem("secret", "", name, reason, remedy, is_loss=key_ids is not None)
 

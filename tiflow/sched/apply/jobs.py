@@ -371,7 +371,7 @@ def find_job(state: Tables, job_id: str, uid: int) -> Job:
     job = state.jobs.get(job_id)
     if job is None or uid not in (0, job.uid):
         name = f"{job_id} with uid {uid}" if uid else job_id
-        raise NotFound(f"job {name} not found; `tiflow job list` lists the jobs")
+        raise NotFound(f"job {name} not found; `tiflow job list` lists the jobs of all your projects")
     return job
 
 

@@ -76,7 +76,7 @@ def explain_no_room(group: Group, reason: str) -> Explanation:
         executors=0,
         filters=(),
         candidates=0,
-        summary=f"waits for room: {reason}",
+        summary=f"no room: {reason}",
         cause="room",
         reason=reason,
         waits_for="room",
