@@ -12,6 +12,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tiflow.security.certificates import Authority, create_authority
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec
 
 pytestmark = pytest.mark.tier(2)
@@ -89,6 +90,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     eventually(lambda: any("signal pay" in one for one in client.get("payment-a").waiting), retry=(tiflow.NotFound,))
     items = [os.urandom(100).hex() for _ in range(400)]
     client.run_python("builtins:len", items, id="items", selectors=["new"])
+    client.run_python("builtins:bytes", [100_000], id="ended").wait(timeout_s=60)
     old.cli("cluster", "backup", str(backup), check=True)
     shutil.copytree(old.data_dir("m1") / "secret-keys", tmp_path / "keys/secret-keys")
     client.signal("payment-a", "pay")
@@ -118,6 +120,9 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     assert ledger.read_text().splitlines() == charged
     assert [result.value for result in client.results("items")] == [200] * 400
     assert client.start("report").result() == "all is well"
+    with pytest.raises(tiflow.TiflowError, match="backups lack the large results of ended jobs"):
+        list(client.results("ended"))
+    assert client.get("ended").state == "Finished"
 
 
 def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
@@ -152,6 +157,27 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     new.add_executor("e9", labels={"new": "yes"})
     for job, size in (("on-master", 700_000), ("on-executor", 1_300_000)):
         assert [result.value for result in client.results(job)] == [size]
+
+
+def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=0)
+    cluster.wait_leader()
+    cluster.kill("m1", signal.SIGTERM)
+    own, backup = cluster.data_dir("m1"), tmp_path / "backup"
+    for directory in (own, tmp_path / "other", tmp_path / "successor"):
+        create_authority(directory / "tls", days=1)
+    Authority.in_directory(tmp_path / "successor/tls").succeed(Authority.in_directory(own / "tls"))
+    cluster.cli("raft", "backup", str(own), str(backup), check=True)
+
+    def outcome(keys: Path) -> tuple[int, list[str]]:
+        where = "--data-dir", tmp_path / f"with-{keys.name}", "--advertise-addr", "127.0.0.1:1"
+        code, report = run(cluster, "cluster", "restore", backup, *where, "--keys", keys)
+        return code, [one["kind"] for one in report["cannot_continue"]]
+
+    assert outcome(tmp_path) == outcome(tmp_path / "other") == (5, ["cluster"])
+    assert outcome(own) == outcome(tmp_path / "successor") == (0, [])
 
 
 def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_one(

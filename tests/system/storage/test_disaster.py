@@ -15,7 +15,7 @@ from tests.system.faults.test_database_outage import metadata
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
 
 #: records in the first file that it runs, and waits for the second file
 MARK = """
@@ -147,6 +147,31 @@ def test_a_lost_data_directory_is_not_replaced_silently(
         restore(cluster)
     eventually(lambda: "jobs_restored" in logs(cluster))
     assert not client.get("waiting").ended_at_ms
+
+
+@pytest.mark.tier(2)
+def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_and_follow_up(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s", "data": {"lease": "2s"}}
+    cluster = new_cluster(masters=1, executors=1, metadata_url=f"sqlite:///{tmp_path}/db", master_config=config)
+    client, data = cluster.client(), bytes(range(256)) * 1_000
+    cluster.cli("project", "set", "shop", check=True)
+    client.run_python(bytes, [data], id="copy", project="shop", selectors=["later"])
+    work = (GroupSpec("g", Command(("true",)), selectors=(Selector("later", "exists"),)),)
+    report = JobSpec("", (GroupSpec("g", Command(("touch", str(tmp_path / "reported")))),))
+    client.submit(JobSpec("work", work, project="shop", on_success=report))
+    eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
+
+    lose_all_disks(cluster)
+    restore(cluster)
+    eventually(lambda: "jobs_restored" in logs(cluster))
+    cluster.wait_executors(1, within_s=30)
+    cluster.add_executor("e2", labels={"later": "1"})
+    client.resume("shop:copy")
+
+    assert [result.value for result in client.results("shop:copy")] == [data]
+    eventually((tmp_path / "reported").exists, within_s=30)
 
 
 def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(

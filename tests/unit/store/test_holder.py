@@ -10,8 +10,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tests.support.replica import lone_replica
+from tests.unit.sched.support import Cluster
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition, NoSpace, Unavailable
 from tiflow.master.blobs.catalog import Catalog, Entry
@@ -19,10 +21,11 @@ from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.query.blobs import Use
+from tiflow.sched.query.blobs import Use, needed_blobs
+from tiflow.sched.state.commands import CancelJob, SubmitJob
 from tiflow.sched.state.model import History, Job
 from tiflow.spec.blobs import Key, Orders, Part
-from tiflow.spec.model import Blob, JobSpec
+from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec
 from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder
 from tiflow.store.local import DamagedBlob, Store
@@ -229,6 +232,31 @@ async def test_a_full_disk_gives_up_only_spare_blobs(tmp_path: Path, use: Use | 
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
     with pytest.raises(NoSpace, match="master m has no room for 20 B: its disk lacks 15 B"):
         await world.put(b"y" * 20)
+
+
+async def test_a_full_disk_keeps_a_result_that_a_sweep_has_seen_without_holders(tmp_path: Path):
+    """A holder reports all its blobs again after a lost reply, in several requests."""
+    world = World(tmp_path)
+    key, catalog = await world.put(b"result"), world.replicator.catalog
+    world.archive.blobs.return_value = [(key, Use.RESULT, NOW_MS)]
+    catalog.begin_inventory("m:1", "again", "machine", time.monotonic())
+    await world.replicator.sweep()
+    catalog.add_copy("m:1", key, time.monotonic())
+
+    assert catalog.take_removals("m:1", 1, lambda key: False) == []
+
+
+def test_the_blobs_of_a_job_that_ends_during_a_sweep_count_as_needed():
+    """The sweep does not see the follow-up that the end of the job has started."""
+    cluster, blob = Cluster(), key_of(b"code").blob
+    report = JobSpec("", (GroupSpec("g", Command(("true",)), attachments=(Attachment(blob),)),))
+    cluster.submit("first")
+    cluster.apply(SubmitJob(replace(report, id="second", on_success=report), "token", cluster.state.now_ms))
+    sweep = needed_blobs(cluster.state)
+    next(sweep)
+    cluster.apply(CancelJob("second"))
+
+    assert [list(uses.values()) for _, uses in sweep] == [[Use.ACTIVE]]
 
 
 async def test_a_retry_is_refused_if_the_value_of_a_step_is_gone(tmp_path: Path):

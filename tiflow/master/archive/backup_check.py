@@ -64,17 +64,13 @@ def problems(state: State, available: Available) -> Iterator[Problem]:
 
 
 def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Iterator[Problem]:
-    """Compare the certificate of the CA that the masters had created with the one at hand. Empty means that there is
+    """Compare the certificates of the CA that the masters had created with those at hand. Empty means that there are
     none; None means that nobody has said where the keys are."""
-    if not expected or found == expected:
+    own, _, _ = expected.partition(b"-----END")  # during a rotation, the file also has the previous CA
+    if own in (found or b""):
         return
-    if found:
-        reason = "tls/ca.pem differs from the file that the masters had at the time of the backup"
-        yield Problem("cluster", "", cluster_id, reason, "make sure that it is the newest copy", is_loss=False)
-        return
-    reason = (
-        "its masters have their own CA, which is in no backup, and without which no executor or token is accepted"
-    )
+    reason = "its masters had their own CA, without which no executor or token is accepted, and "
+    reason += "tls/ca.pem is another CA" if found else "which is in no backup"
     remedy = f"{_KEYS_REMEDY}, or let executors join again and create new tokens"
     yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
 

@@ -359,8 +359,9 @@ class BlobReplicator:
             use, entry.touched_s, entry.was_evicted = Use.ACTIVE, began_s, False
         elif entry.touched_s >= began_s:  # a job that is newer than `found` may refer to it
             return
-        elif not entry.holders:
-            use = Use.NONE
+        elif not entry.holders:  # it is forgotten, so that a holder that returns does not find it marked as garbage
+            self.catalog.discard(key, entry)
+            return
         was_garbage = entry.use == Use.NONE
         entry.is_scheduled = key in found.scheduled
         self.catalog.set_use(key, entry, use)

@@ -15,13 +15,14 @@ from tiflow.sched.state.model import (
     ArchivedJob,
     History,
     Job,
+    Project,
     Submission,
     job_state,
 )
 from tiflow.sched.state.quota import memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
+from tiflow.spec.model import DEFAULT_PROJECT, Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
 ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
@@ -120,6 +121,9 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
             return
         raise AlreadyExists(f"job {command.spec.id} already exists")
     spec, uid = command.spec, state.revision
+    if spec.project != DEFAULT_PROJECT and spec.project not in state.projects:
+        # without its project, a job could neither store a large value nor start a child or a follow-up
+        draft.projects[spec.project] = Project(spec.project, mod_revision=uid)
     job = Job(
         spec.id,
         uid,

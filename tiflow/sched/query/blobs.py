@@ -30,8 +30,12 @@ def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule, dict[Key, Use]
         yield schedule, dict.fromkeys(keys, Use.ACTIVE)
     for listed in jobs:
         job = state.job_of(listed.uid)
-        if job is not None:
-            yield job, job_blobs(state, job)
+        if job is None:
+            continue
+        blobs = job_blobs(state, job)
+        if job.ended_at_ms and not listed.ended_at_ms:  # its end may have passed blobs to its parent or a follow-up
+            blobs = dict.fromkeys(blobs, Use.ACTIVE)
+        yield job, blobs
 
 
 def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:
