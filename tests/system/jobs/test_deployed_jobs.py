@@ -156,6 +156,18 @@ def test_another_checkout_of_the_same_files_has_the_same_code_and_version(cluste
     assert line.startswith("return traceback")
 
 
+@pytest.mark.tier(2)
+def test_the_version_of_a_script_with_a_class_changes_only_with_its_code(cluster: Cluster):
+    def version(price: int) -> bytes:
+        script = (
+            f"import tiflow\nclass Book: price = {price}\ndef sell(): return Book.price\n"
+            "print(tiflow.Client().deploy(tiflow.job(sell), dry_run=True).version)"
+        )
+        return subprocess.check_output([sys.executable, "-c", script], env=os.environ | cluster.client_environment())
+
+    assert version(1) == version(1) != version(2)
+
+
 def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
     client = cluster.client()
 

@@ -120,7 +120,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     assert ledger.read_text().splitlines() == charged
     assert [result.value for result in client.results("items")] == [200] * 400
     assert client.start("report").result() == "all is well"
-    with pytest.raises(tiflow.TiflowError, match="backups lack the large results of ended jobs"):
+    with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
         list(client.results("ended"))
     assert client.get("ended").state == "Finished"
 

@@ -23,7 +23,7 @@ from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
-from tiflow.spec.python import calls, code, last_resort, pickler, running, versions
+from tiflow.spec.python import calls, classes, code, last_resort, pickler, running, versions
 from tiflow.spec.python.reducers import MAIN_NAMES, without_script_directory
 
 CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
@@ -64,7 +64,7 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
     has_files = bool(given.get("working_dir", running.working_dir))
     _forget_reloaded()
     modules = b"" if has_files else _own_modules(work.path, len(sys.modules))
-    version = hashlib.sha256(modules + work.pickled)
+    version = hashlib.sha256(modules + classes.without_ids(work.pickled))
     whole: bytes | Blob = code.encode(work.function, work.pickled, work.main, modules)
     if isinstance(whole, bytes) and len(whole) > CODE_INLINE_BYTES_MAX:
         whole = _blob_of(client, whole, upload)

@@ -60,6 +60,13 @@ def find(args: tuple[Any, ...]) -> type | None:
     return _by_id.get(args[_ID])
 
 
+def without_ids(pickled: bytes) -> bytes:
+    """Return a pickle of this process without the ids of its classes, which are random, for a comparison."""
+    for id in list(_by_id):
+        pickled = pickled.replace(id.encode(), b"")
+    return pickled
+
+
 def rebuild(make: Callable[..., type], args: tuple[Any, ...]) -> type:
     with _without_hooks():
         cls = _by_id[args[_ID]] = make(*args)
