@@ -39,6 +39,10 @@ _HAS_PASSWORD = re.compile(r"""[^:'"\[]*:(?!PORT|\d*(?:[^\w%]|$))""")  #: a colo
 _BEFORE_HOST = re.compile(r"@(?=[\w-]+\.[\w.-]+(?::\d+)?[/?#])")
 _QUERY = r"""\?([^\s"'<>`#]+)"""
 _BARE_QUERY = re.compile(rf"(?<=[\w/])(?=\?[\w.%~-]{{1,64}}=){_QUERY}")  #: libraries also quote only the path
+#: the paths of the usual webhooks, which are their secrets: Slack, Discord, Teams, Mattermost and Telegram
+_WEBHOOK_PATH = re.compile(
+    r"(/services/(?=T[A-Z0-9]+/B)|/api/webhooks/|/IncomingWebhook/|/hooks/(?=[^\W_]{20})|/bot(?=\d+:))[\w/:-]{20,}"
+)
 
 
 def escape(text: str, keep: str = "") -> str:
@@ -55,8 +59,9 @@ def escape(text: str, keep: str = "") -> str:
 
 
 def redact(text: str, url: str = "") -> str:
-    """Mask the login and the values of the query in each URL of a text. A user name can be a token, and signatures
-    have many names, so all of them are masked. Call this before a text is shortened, which could hide its URLs.
+    """Mask the login and the values of the query in each URL of a text, and the paths of known webhooks. A user name
+    can be a token, and signatures have many names, so all of them are masked. Call this before a text is shortened,
+    which could hide its URLs.
 
     Args:
         text: An error, a line of a log, or a URL.
@@ -66,6 +71,7 @@ def redact(text: str, url: str = "") -> str:
         text = _URL.sub(_redact_url, text)
     if "?" in text:
         text = _BARE_QUERY.sub(_redact_query, text)
+    text = _WEBHOOK_PATH.sub(rf"\1{MASK}", text)
     login = url.partition("://")[2].rpartition("@")[0]
     secret = login.partition(":")[2] or login
     if secret and redact(url) != url:

@@ -33,6 +33,10 @@ SECRET = "S3CRET"
         ("`https://a.org/b?S3CRET==#sha256=0`", "`https://a.org/b?******#sha256=0`"),
         ("retries exceeded with url: /b?sig=S3CRET (reset)", "retries exceeded with url: /b?sig=****** (reset)"),
         ('["http://a:S3CRET@h","http://b:S3CRET@h"]', '["http://******@h","http://******@h"]'),
+        (f"404 for url: https://chat/services/T01/B02/{SECRET * 4}.", "404 for url: https://chat/services/******."),
+        (f"with url: /api/webhooks/123/{SECRET * 4} (reset)", "with url: /api/webhooks/****** (reset)"),
+        (f"https://chat/hooks/{SECRET * 4}", "https://chat/hooks/******"),
+        (f"https://chat/bot123:{SECRET * 4}/send", "https://chat/bot******"),
     ],
 )
 def test_logins_and_queries_are_masked(text: str, redacted: str):
@@ -45,6 +49,7 @@ def test_logins_and_queries_are_masked(text: str, redacted: str):
         "git+https://example.com:8443/a.git@v1 file:///home/me@corp/x http://[::1]:80, http://db:80: refused",
         "use http://HOST:PORT or mysql://USER:PASSWORD@HOST/DB; is it up? colou?r me@example.org ?dry_run=true",
         '{"url":"http://host","a":"b"}',
+        "/app/services/billing/invoices_of_the_month.py /app/hooks/send_the_invoices_of_the_month.py",
     ],
 )
 def test_other_text_stays(text: str):
@@ -55,7 +60,7 @@ def test_a_login_is_masked_where_a_library_quotes_it():
     assert "CRET" not in redact('Invalid bucket name "key:S3/CRET@b"', "s3://key:S3%2FCRET@b/x")
 
 
-@pytest.mark.parametrize("part", ["://", "://a", "://a:@", "a?", "a?a", "@a.", "a?a=&", "a"])
+@pytest.mark.parametrize("part", ["://", "://a", "://a:@", "a?", "a?a", "@a.", "a?a=&", "a", "/services/T", "/bot1"])
 def test_hostile_text_takes_linear_time(part: str):
     started_s = time.process_time()
     redact(f"x://a:b{part * 20_000}?")

@@ -203,7 +203,9 @@ def restore(
     only_on_linux()
     from tiflow.config.master import load_master
     from tiflow.master.archive import backup as backup_file
+    from tiflow.security.files import check_trusted
 
+    check_trusted(data_dir, "--data-dir")  # before it gets the keys
     # checks the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
     itself, members = config.roster_entries()

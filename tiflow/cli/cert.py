@@ -7,7 +7,7 @@ import click
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, print_data, print_fields
-from tiflow.cli.paths import OutputPath
+from tiflow.cli.paths import OutputPath, hide_from_tasks
 from tiflow.cli.token import ROLE, projects_option
 from tiflow.errors import InvalidArgument
 
@@ -41,7 +41,9 @@ def ca(directory: Path, days: int) -> None:
     """
     from tiflow.security import certificates
 
-    _show({"ca_path": str(certificates.create_authority(directory, days))})
+    path = certificates.create_authority(directory, days)
+    hide_from_tasks(directory / "ca-key.pem")
+    _show({"ca_path": str(path)})
 
 
 @cert.command(local=True)
@@ -103,6 +105,7 @@ def issue(
         kind, name, role or "", projects, issued_at_ms=after_revocation + 1 if after_revocation else 0
     )
     paths = certificates.issue(directory, principal, hosts, days, cluster)
+    hide_from_tasks(paths.key_path)  # also after a renewal, because running tasks see the new file
     _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path})
 
 

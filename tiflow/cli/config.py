@@ -2,7 +2,6 @@
 
 import os
 import sys
-from contextlib import suppress
 from typing import Any
 
 import click
@@ -14,6 +13,7 @@ from tiflow.cli.command import Group
 from tiflow.cli.names import CONTEXT, PROJECT
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, note, print_data, print_fields, print_table
+from tiflow.cli.paths import hide_from_tasks
 from tiflow.cli.several import Deleted, for_each
 from tiflow.client.contexts import PATHS, Config, Context, check_context, config_path, edit_config, read_config
 from tiflow.client.target import choose
@@ -94,7 +94,7 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
     info = _info(saved, name)
     is_local = all(is_local_address(one) for one in info.master_addrs)
     context = saved.contexts[name]
-    _hide_from_tasks([context.token_file, context.key_path])
+    hide_from_tasks(context.token_file, context.key_path)  # the file of the contexts is hidden already
     names_authority = ClientToken((), context.token, context=name, file=context.token_file).authority()
     if not (info.ca_path or is_local or names_authority) and (info.token_id or info.token_file):
         echo("warning: a token is sent to other machines only with TLS; set --ca-path", err=True)
@@ -102,15 +102,6 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
         echo(f"{'created' if is_new else 'changed'} context {name}")
         if not info.current:
             note(f"to make it the current one: tiflow config use-context {name}")
-
-
-def _hide_from_tasks(paths: list[str]) -> None:
-    """Tasks on this machine cannot read the file of contexts. Hide the credentials that it only names, too."""
-    if sys.platform == "linux" and any(paths):
-        from tiflow.exec.sandbox import private_paths
-
-        with suppress(OSError):  # executors then cannot write the list either, and their label says so
-            private_paths.add(paths)
 
 
 def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:

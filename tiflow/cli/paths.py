@@ -1,5 +1,8 @@
-"""The type of options and arguments that name what a command writes."""
+"""The type of options and arguments that name what a command writes, and the hiding of credentials."""
 
+import sys
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import click
@@ -17,3 +20,12 @@ class OutputPath(click.Path):
         if value == "-" and not self.allow_dash:
             self.fail("cannot be stdout; name a path, for example ./-", param, ctx)
         return super().convert(value, param, ctx)
+
+
+def hide_from_tasks(*paths: str | Path) -> None:
+    """Keep the tasks of this user on this machine from reading these credentials. Empty paths are ignored."""
+    if sys.platform == "linux" and any(paths):
+        from tiflow.exec.sandbox import private_paths
+
+        with suppress(OSError):  # executors then cannot write the list either, and their label says so
+            private_paths.add(map(str, paths))

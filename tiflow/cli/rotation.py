@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tiflow.cli.output import echo
+from tiflow.cli.paths import hide_from_tasks
 from tiflow.errors import FailedPrecondition
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
@@ -41,6 +42,7 @@ class Rotation:
         if not (directory / "ca.pem").exists():
             create_authority(directory, DAYS)
         new = Authority.in_directory(directory)
+        hide_from_tasks(old_directory / "ca-key.pem", directory / "ca-key.pem")
         used = self._masters.call(api.GetAuthority())
         if new.fingerprint == old.fingerprint or used not in (old.fingerprint, new.fingerprint):
             raise FailedPrecondition(

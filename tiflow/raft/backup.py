@@ -179,13 +179,16 @@ def newest(backups: Sequence[Backup], *, allow_loss: bool = False) -> Backup:
     than a majority of the members, unless `allow_loss` is set.
     """
     first = backups[0]
+    kept = set(first.members)  # a master may have been replaced between two backups, and then counts in neither
     for backup in backups:
-        if (backup.cluster_id, backup.members) != (first.cluster_id, first.members):
+        kept &= set(backup.members)
+        is_same_size = len(backup.members) == len(first.members)
+        if backup.cluster_id != first.cluster_id or not is_same_size or 2 * len(kept) <= len(first.members):
             raise InvalidArgument(
                 f"the backups are from different clusters: {first.cluster_id} ({', '.join(first.members)}) and "
                 f"{backup.cluster_id} ({', '.join(backup.members)})"
             )
-    voters = {backup.member for backup in backups if backup.may_vote}
+    voters = {backup.member for backup in backups if backup.may_vote} & kept
     online = any(backup.online for backup in backups)
     if len(voters) * 2 <= len(first.members) and not (allow_loss or online):
         others = ", ".join(member for member in first.members if member not in voters)

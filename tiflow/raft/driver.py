@@ -177,7 +177,8 @@ class Driver:
             found = await copies.identify(member, self._security, ADDRESS_TIMEOUT_S)
             if found is None:
                 continue
-            if self._identity is not None and found.cluster_id == self.cluster_id:
+            # a restore can keep the id of the cluster, but begins the generations again
+            if self._identity and (found.cluster_id, found.origin) == (self.cluster_id, self._identity.origin):
                 own = self._identity.roster
                 is_newer = roster.generation(found.roster) > roster.generation(own)
                 if is_newer and roster.has_replaced(found.roster, self._entry, own):

@@ -30,6 +30,7 @@ from tests.unit.exec.conftest import Executor, alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
 from tiflow.client.contexts import config_path
 from tiflow.exec.linux import capacity, syscalls
+from tiflow.exec.sandbox import private_paths
 from tiflow.exec.sandbox.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
@@ -320,6 +321,26 @@ def test_tasks_cannot_read_the_files_of_other_processes_of_their_user(top: Path)
         assert client.run(readable, paths, selectors=["late=yes"]) == [control]
         assert "data_dir_is_temporary" not in cluster.log("m1")
         config_path().unlink()
+
+
+@pytest.mark.tier(2)
+def test_tasks_cannot_read_a_master_with_other_settings_or_the_keys_of_a_rotation(top: Path):
+    with Cluster(1, 0, 1, top, tls=True) as cluster:
+        for link in Path(private_paths.directory()).iterdir():
+            link.unlink()  # as if the master had its own list
+        cluster.add_executor("e1")
+        shutil.copytree(cluster.certificates, top / "old")
+        cluster.cli("cert", "ca", str(top / "spare"), check=True)
+        cluster.cli("cert", "rotate", str(top / "new"), "--from", str(top / "old"), "--timeout", "0")
+        cluster.cli("cert", "issue", str(top / "new"), "ops", "--role", "admin", check=True)
+        keys = [top / "new/ops-key.pem", *(top / name / "ca-key.pem" for name in ("old", "new", "spare"))]
+        paths = [str(path) for path in (cluster.data_dir("m1") / "admin-token", *keys, top / "new/ca.pem")]
+        assert all(map(os.path.isfile, paths))
+
+        script = 'for path; do if cat "$path" >/dev/null; then echo "$path"; fi; done'
+        job = cluster.client().run_command(["sh", "-c", script, "sh", *paths], result="stdout")
+
+        assert next(job.results()).value.split() == paths[-1:]
 
 
 async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start: Callable[..., Site]):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tiflow.cli.backup import restore
 from tiflow.config.security import MasterSecurity, TokenConfig
 from tiflow.config.settings import is_temporary, prepare_data_dir
 from tiflow.errors import FailedPrecondition
@@ -87,3 +88,9 @@ def test_a_client_refuses_a_planted_token_and_ca(shell, tmp_path: Path, monkeypa
 
 def test_only_a_directory_below_tmp_is_temporary():
     assert [is_temporary(path) for path in ("/tmp/df/master", "/tmpfoo", "/var/lib/tiflow")] == [True, False, False]
+
+
+def test_a_restore_refuses_a_prepared_data_directory(shell):
+    shell("chown 12345 df")
+    with pytest.raises(FailedPrecondition, match="another user"):
+        restore.main(["backup", "--data-dir", "df/m", "--advertise-addr", "127.0.0.1:1"], standalone_mode=False)

@@ -101,6 +101,19 @@ def test_a_power_cut_is_noted_and_hides_no_tampering(tmp_path: Path, cut: str):
         assert check_chain("m1", lines[:at] + lines[at + 1 :], check.head).problems
 
 
+def test_a_second_power_cut_may_tear_the_note_of_the_first(tmp_path: Path):
+    path, config = tmp_path / "audit.log", AuditConfig()
+    AuditFiles(tmp_path, "m1", config).append([ENTRY] * 3, syncs=False)
+    path.write_bytes(path.read_bytes()[:-30])
+    restart(tmp_path, config)
+    data = path.read_bytes()
+    path.write_bytes(data[: data.index(b"AuditRecovered") + 30])
+
+    check = restart(tmp_path, config)
+
+    assert (check.problems, check.power_cuts) == ((), 1)
+
+
 @pytest.mark.parametrize(
     ("stop", "last"),
     [(1_500, ENTRY), (1_536, replace(ENTRY, method=STOPPED)), (1_536, replace(ENTRY, at_ms=60_000))],

@@ -9,7 +9,7 @@ from tests.unit.raft.conftest import History, until
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.raft.backup import MAGIC, Backup, load, newest, read_member, restore, save
 from tiflow.raft.network.handshake import PROTOCOL, Greeting, pb, refusal
-from tiflow.raft.storage.identity import read_identity
+from tiflow.raft.storage.identity import read_identity, save_identity
 
 
 async def write(cluster, first, last):
@@ -170,9 +170,25 @@ async def test_backups_of_a_minority_are_refused_without_allow_loss(too_few):
     assert newest(too_few, allow_loss=True)
 
 
-async def test_backups_of_different_clusters_are_refused():
+async def test_backups_from_both_sides_of_a_replacement_belong_together():
+    after = backup("m2", members=("m1", "m2", "m4"), last=(2, 9))
+
+    assert newest([backup("m1"), after]) == after
+    with pytest.raises(FailedPrecondition, match="backups of 1 of 3"):
+        newest([backup("m3"), after])  # m1 and m4 may have committed more
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        backup("m2", cluster_id="d"),
+        backup("m1", members=("m1", "m4", "m5")),
+        backup("m2", members=("m1", "m2", "m3", "m4", "m5")),
+    ],
+)
+async def test_backups_of_different_clusters_are_refused(other):
     with pytest.raises(InvalidArgument, match="different clusters"):
-        newest([backup("m1"), backup("m2", cluster_id="d")])
+        newest([backup("m1"), other])
 
 
 async def test_members_restored_from_different_backups_refuse_each_other():
@@ -185,3 +201,18 @@ async def test_members_restored_from_different_backups_refuse_each_other():
     assert "were not restored from the same backup" in refusal(greeting("m1", "x"), hello("y"))
     assert refusal(greeting("m1", "x"), hello("")) is not None
     assert refusal(greeting("m1", "x"), hello("x")) is None
+
+
+async def test_a_forgotten_master_does_not_retire_a_restored_one(cluster):
+    await write(cluster, 0, 1)
+    await until(lambda: all(node.cluster_id for node in cluster.nodes.values()), "all have joined")
+    for name in cluster.names:
+        await cluster.stop(name)
+    best = read_member(cluster.directory / "m3", History())
+    shutil.rmtree(cluster.directory / "m3")
+    restore(best, [best], cluster.directory / "m3", name=best.member, members=best.members)
+    forgotten = read_identity(cluster.directory / "m1")
+    save_identity(cluster.directory / "m1", forgotten.with_roster(forgotten.roster | {best.member: 1}))
+    await cluster.start("m1", "m3")
+
+    await cluster.nodes["m3"]._ask_absent_peers()  # raises if it believes that it was replaced

@@ -76,7 +76,8 @@ def set_up(
     kernel = measure(changes_user=user is not None) if level != "off" else Kernel()
     needed = private_paths.needed_by_tasks(user.home if user else os.path.expanduser("~"))
     keys = [path for _, path in config.security.private_files()]
-    listed = hide_from_tasks([data_dir, *keys, config_path])
+    masters = private_paths.of_running_masters() if kernel.mounts else []
+    listed = hide_from_tasks([data_dir, *keys, config_path, *_in_reach(masters, user)])
     others = [path for path in listed if os.path.exists(path) and path != os.path.realpath(config_path or "/")]
     if kernel.mounts:  # each task covers the list as it is then, so only the paths that cannot be covered matter
         others = [path for path in others if private_paths.contains_any(path, needed)]

@@ -12,8 +12,10 @@ In whichever order the two run, at least one of them sees the other.
 """
 
 import fcntl
+import glob
 import hashlib
 import os
+import re
 import socket
 import sys
 from collections.abc import Collection, Iterable
@@ -62,6 +64,21 @@ def add(paths: Iterable[str]) -> list[str]:
         if not _cover_in(pid, hidden) and os.path.exists(f"/proc/{pid}/root"):
             return real
     return exposed
+
+
+def of_running_masters() -> list[str]:
+    """Return the data directories of the masters on this machine, as far as this process may inspect them. A master
+    with another user or other settings has added its paths to another list."""
+    holders, found = set(), []
+    with suppress(OSError):
+        holders = set(re.findall(r"FLOCK +\w+ +WRITE +(\d+)", Path("/proc/locks").read_text()))
+    for pid in holders:
+        for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
+            with suppress(OSError):  # closed meanwhile, or the master is in a container
+                data_dir, lock, _ = os.readlink(descriptor).rpartition("/raft/lock")
+                if lock and os.path.samefile(descriptor, data_dir + lock):
+                    found.append(data_dir)
+    return found
 
 
 def listed() -> list[str]:

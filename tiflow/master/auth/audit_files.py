@@ -22,7 +22,7 @@ TAIL_BYTES = 32 << 20  #: more than a master writes between two syncs
 UNSYNCED_MAX = timedelta(seconds=15)  #: more than the time between two syncs
 SECTOR_BYTES = 512
 _NUMBER = re.compile(rb'^{"number":(\d{1,18}),', re.MULTILINE)
-_RECOVERED_METHOD = f'"method":"{RECOVERED}"'.encode()
+_RECOVERED_LINE = re.compile(rf'"method":"{RECOVERED}"[^\n\0]*\n'.encode())  #: not one that is torn itself
 _END_OF_TORN_LINE = b"\0\n"  #: the zero lets the next start recognize the line, even after another power cut
 
 log = structlog.get_logger()
@@ -136,7 +136,8 @@ def _read_tail(path: Path) -> tuple[bytes, bytes]:
             file.flush()
             os.fdatasync(file.fileno())
         tail += _END_OF_TORN_LINE
-    first_zero = tail.find(b"\0", max(0, tail.rfind(_RECOVERED_METHOD)))
+    recovered_up_to = max((found.end() for found in _RECOVERED_LINE.finditer(tail)), default=0)
+    first_zero = tail.find(b"\0", recovered_up_to)
     if first_zero < 0:
         return tail, b""
     start = tail.rfind(b"\n", 0, first_zero) + 1

@@ -263,7 +263,12 @@ class PeerTransport(HeldTransport):
     def identify(self) -> pb.Hello:
         own = self._greet()
         return pb.Hello(
-            cluster_id=own.cluster_id, name=own.name, members=own.members, process=own.process, roster=own.roster
+            cluster_id=own.cluster_id,
+            origin=own.origin,
+            name=own.name,
+            members=own.members,
+            process=own.process,
+            roster=own.roster,
         )
 
     def _is_superseded(self, link: _Link, hello: pb.Hello) -> bool:
