@@ -76,7 +76,9 @@ def of_running_masters() -> list[str]:
         for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
             with suppress(OSError):  # closed meanwhile, or the master is in a container
                 data_dir, lock, _ = os.readlink(descriptor).rpartition("/raft/lock")
-                if lock and os.path.samefile(descriptor, data_dir + lock):
+                is_lock = lock and os.path.samefile(descriptor, data_dir + lock)
+                # anybody can hold such a lock in a shared directory, whereas that of a master is private
+                if is_lock and not os.stat(data_dir).st_mode & 0o077:
                     found.append(data_dir)
     return found
 
