@@ -75,17 +75,19 @@ def scenario(store: Path) -> None:
         sh(f"ip -n {leader} route del blackhole {OUTSIDE}/32")  # saves the time of connection attempts
         cluster.kill_host("e2")  # its lease has not ended, so nothing is known to be lost
         fetch.FETCH_S_MAX = 0
-        for unreachable in (client.results("e2"), client.logs("e2", 0)):
+        for unreachable in (client.results("e2-batch"), client.logs("e2", 0)):
             with pytest.raises(Unavailable, match="neither directly nor through a master"):
                 next(unreachable)
-        assert client.get("e2").state == "Finished"
+        assert client.get("e2-batch").state == "Finished"
         stranger.stop(0)
 
 
 def read_everything(client: tiflow.Client, name: str) -> None:
     argv = ["sh", "-c", "seq 500 | tee out"]
-    job = client.run_command(argv, id=name, selectors=[name], result="stdout", outputs=["out"], on_lost_result="fail")
-    assert [result.value.strip() for result in job.results()] == [NUMBERS.strip()]
+    client.run_command(argv, id=name, selectors=[name], outputs=["out"]).wait()
+    # the result of a single task would be in the log of the masters
+    batch = client.run_command(argv, id=f"{name}-batch", count=2, selectors=[name], result="stdout")
+    assert [result.value.strip() for result in batch.results()] == [NUMBERS.strip()] * 2
     assert b"".join(chunk.data for chunk in client.logs(name, 0)).decode() == NUMBERS
     assert [b"".join(client.read_file(file)).decode() for file in client.files(name)] == [NUMBERS]
     with redirect_stdout(io.StringIO()) as shown, client.executor(selectors=[name]) as pool:

@@ -67,9 +67,13 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     submit(client)
 
     client = reboot(cluster, lambda: (shutil.rmtree(raft), (tmp_path / "original").rename(raft)))
-    found = {one.names: one.remedy for one in client.diagnose().findings if one.check == "set-aside"}
-    assert found.keys() == {("m1",), ("e1",)}
-    for (name,), remedy in found.items():
+
+    def remedies() -> dict[tuple[str, ...], str]:
+        found = {one.names: one.remedy for one in client.diagnose().findings if one.check == "set-aside"}
+        assert found.keys() == {("m1",), ("e1",)}, "the executor has only just started"
+        return found
+
+    for (name,), remedy in eventually(remedies, LONG_S).items():
         subprocess.run(remedy.split("`")[1], shell=True, cwd=cluster.data_dir(name), check=True)
     until_sizes(cluster, [2, 3])
     cluster.add_executor("e2", labels={"later": "1"})
