@@ -74,7 +74,9 @@ def put(url: str, data: bytes) -> None:
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # noqa: BLE001  fsspec's backends raise errors of their own
-        raise OSError(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url)) from None
+        failure = OSError(redact(f"the result ({len(data)} bytes) cannot be written to {url}: {error}", url))
+        failure.errno = getattr(error, "errno", None)  # callers wait for room; as a cause, it would show the login
+        raise failure from None
 
 
 def get(url: str, size_bytes: int) -> bytes:

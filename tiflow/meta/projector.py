@@ -126,7 +126,7 @@ class Projector:
             self._set_position(await asyncio.to_thread(self._store.claim, histories, origin))
             self._check_at_s = now_s + CHECK_INTERVAL_S
         batch = await self._source.batch(self.position, self.refused.keys())
-        if batch != Batch(self.position):
+        if batch != Batch(self.position, next_fence=batch.next_fence):
             await self._write_batch(batch)
         if batch.is_cut:
             return batch

@@ -70,3 +70,4 @@ class Batch(Struct, frozen=True):
     written: tuple[JobVersion, ...] = ()  #: a job may have several, the newest last
     deleted: tuple[int, ...] = ()  #: uids of deleted jobs
     is_cut: bool = False  #: whether more changes did not fit
+    next_fence: int = 0  #: `State.next_placement`; 0: the database keeps its value

@@ -52,6 +52,7 @@ PROJECTION = sa.Table(
     sa.Column("term", sa.BigInteger, nullable=False),  # of the only leader that may write
     sa.Column("revision", sa.BigInteger, nullable=False),
     sa.Column("archived", sa.BigInteger, nullable=False),
+    sa.Column("next_fence", sa.BigInteger, nullable=False),  # `State.next_placement`
 )
 
 JOBS = sa.Table(

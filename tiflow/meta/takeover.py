@@ -27,7 +27,7 @@ class LostCluster(Struct, frozen=True):
     revision: int
     jobs: list[JobRow]  #: unfinished jobs, the oldest first
     origin: str  #: see `State.origin`
-    newest_at_ms: int  #: the wall clock of the lost cluster, as the job that has changed last shows it
+    next_fence: int  #: `State.next_placement`
 
     @property
     def floor(self) -> int:
@@ -51,12 +51,10 @@ def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluste
     cluster_id, position = found
     if cluster_id == own_id:
         return None
-    times = sa.select(JOBS.c.submitted_at_ms, JOBS.c.started_at_ms, JOBS.c.ended_at_ms)
     with engine.connect() as connection:
-        origin = connection.execute(sa.select(PROJECTION.c.origin)).scalar_one()
-        newest = connection.execute(times.order_by(JOBS.c.mod_revision.desc()).limit(1)).one_or_none()
+        origin, next_fence = connection.execute(sa.select(PROJECTION.c.origin, PROJECTION.c.next_fence)).one()
     jobs = History(engine, cluster_id).unfinished()
-    return LostCluster(cluster_id, position.revision, jobs, origin, max(newest or [0]))
+    return LostCluster(cluster_id, position.revision, jobs, origin, next_fence)
 
 
 def foreign_jobs(engine: sa.Engine, own_id: str) -> int:

@@ -90,7 +90,7 @@ class Store:
             row = connection.execute(sa.select(PROJECTION)).one_or_none()
             if row is None:
                 first = {"id": 1, "cluster_id": self._cluster_id, "origin": origin, "revision": 0, "archived": 0}
-                connection.execute(PROJECTION.insert().values(first | own))
+                connection.execute(PROJECTION.insert().values(first | own | {"next_fence": 0}))
             elif _is_in_past(row, histories) and (row.term < self._term or row.history != own["history"]):
                 unchanged = [PROJECTION.c.history == row.history]
                 if row.history != own["history"]:  # the cluster that was backed up may still write
@@ -111,6 +111,8 @@ class Store:
             PROJECTION.c.revision == expected.revision,
             PROJECTION.c.archived == expected.archived,
         )
+        if batch.next_fence:
+            guard = guard.values(next_fence=batch.next_fence)
         with self._engine.begin() as connection:
             # this comes first because it locks the row: a second writer waits here and then fails
             if connection.execute(guard.values(asdict(batch.to))).rowcount != 1:

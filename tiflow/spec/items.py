@@ -97,6 +97,10 @@ def items_count(blocks: Sequence[bytes]) -> int:
     return (len(blocks) - 1) * ITEMS_PER_BLOCK + items_in(blocks[-1]) if blocks else 0
 
 
+def are_distinct(blocks: Sequence[bytes]) -> bool:
+    return len({bytes(item) for block in blocks for item in _decode_raw(block)}) == items_count(blocks)
+
+
 def items_in(block: bytes) -> int:
     """Return the length of a msgpack array, which its first bytes contain."""
     head = block[0] if block else 0

@@ -351,6 +351,9 @@ class GroupSpec(Record, frozen=True):
     files: Files | None = None  #: files of the client that tasks get
     packages: Packages | None = None  #: None: tasks run in the environment of their executor
     cause: Cause | None = None  #: set by the masters in follow-ups; tasks get it in TIFLOW_EVENT
+    #: whether the key of a task depends on its item instead of its index. The masters set it if they have read
+    #: distinct items for the run of a schedule, because that run may find more or fewer items after a restore
+    keys_by_item: bool = False
 
     @property
     def has_pages(self) -> bool:

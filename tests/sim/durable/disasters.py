@@ -73,7 +73,9 @@ class Disasters:
         world, old = self._world, self._world.state
         active = [job for _, job_id in sorted(old.job_ids.items()) if not (job := old.jobs[job_id]).ended_at_ms]
         jobs = [(rows.job_row(job, old.groups_of(job)), job.spec) for job in active]
-        lost = LostCluster(f"lost-{world.now_ms}", old.revision, [row for row, _ in jobs], old.origin, old.wall_ms)
+        lost = LostCluster(
+            f"lost-{world.now_ms}", old.revision, [row for row, _ in jobs], old.origin, old.next_placement
+        )
         identities = {job.id: world.model.jobs[job.uid].identity for job in active}
         self._start_new_cluster()
         world.apply(c.RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))

@@ -21,6 +21,11 @@ def charge_and_wait(books: str) -> None:
         time.sleep(0.02)
 
 
+def charge_line(line: str) -> None:
+    """A task of a schedule. Its item has the arguments."""
+    charge(*line.split())
+
+
 @tiflow.job
 def fee(books: str) -> None:
     charge(books, f"grandchild-{os.environ['TIFLOW_JOB_ID']}")

@@ -1,8 +1,11 @@
 """Calls that note each of their runs in a file, and return a value of a given size."""
 
+from pathlib import Path
 from typing import Any
 
 import tiflow
+from tiflow.client.durable import data, submission
+from tiflow.framework import JobMaster
 
 
 def letters(path: str, size: int) -> str:
@@ -30,3 +33,29 @@ def workflow(path: str) -> str:
     values = [step(path, 1_002), step(path, 70_003), step.submit(path, 70_004).result(), started.result()]
     tiflow.wait_for_signal("go")
     return "".join(values)
+
+
+@tiflow.job
+def impatient(path: str, broken: str) -> int:
+    """Create the file `broken`, and take a step in a process whose time limits for storing values are short."""
+    data.STORE_S_MAX = 0.0
+    own_upload = submission.own_upload
+
+    def short_upload(project: str) -> Any:
+        upload = own_upload(project)
+        upload.blobs._masters.timeout_s = 1.0
+        return upload
+
+    submission.own_upload = short_upload
+    return len(break_and_return(path, broken))
+
+
+@tiflow.task
+def break_and_return(path: str, broken: str) -> str:
+    Path(broken).touch()
+    return letters(path, 70_000)
+
+
+class Letters(JobMaster):
+    async def run(self) -> str:
+        return letters(self.config["path"], self.config["size"])

@@ -159,22 +159,69 @@ def full_store(tmp_path: Path) -> Iterator[Path]:
 
 def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluster, tmp_path: Path):
     store = {"results": {"store": f"file://{full_store.parent}"}}
+    types = {"job-types": {"letters": "single:Letters"}}
     client, runs = (
-        new_cluster(masters=1, executors=1, slots=2, master_config=store, executor_config=store).client(),
+        new_cluster(masters=1, executors=1, slots=3, master_config=store, executor_config=store | types).client(),
         tmp_path / "runs",
     )
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
     jobs = [run_function(client, runs, 8_000), client.run_command(["sh", "-c", script], result="stdout")]
+    jobs.append(client.run_job("letters", {"path": str(runs), "size": 10_000}, path=[WORK]))
 
     for job in jobs:
-        eventually(lambda job=job: job.info().running and b"for room" in log_of(job), within_s=LONG_S)
+        eventually(lambda job=job: b"waiting for room" in log_of(job), within_s=LONG_S)
+        assert job.info().running
     full_store.unlink()
 
-    assert [len(next(job.results()).value) for job in jobs] == [8_000, 9_000]
-    assert sizes_in(runs) == [8_000, 9_000]
+    assert [len(next(job.results()).value) for job in jobs] == [8_000, 9_000, 10_000]
+    assert sizes_in(runs) == [8_000, 9_000, 10_000]
 
 
 def log_of(job: tiflow.JobHandle) -> bytes:
     with suppress(NotFound):  # it has not started
         return b"".join(chunk.data for chunk in job.logs())
     return b""
+
+
+#: masters in containers have host names of their own, although they share one machine
+OWN_HOST = "import tiflow.master.blobs.replicator as one; one.is_loopback = lambda host: False"
+
+
+def test_results_do_not_wait_for_a_dead_master(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=3, executors=1, slots=1, patches=dict.fromkeys(("m1", "m2", "m3"), OWN_HOST))
+    cluster.kill(leader := cluster.wait_leader())
+    cluster.wait_leader(other_than=leader)
+
+    job = run_function(cluster.client(), tmp_path / "runs", 50_000)
+
+    assert job.wait(timeout_s=LONG_S / 2).state == "Finished"
+    assert len(blobs_of(cluster, "e1", *cluster.masters)) == 2
+
+
+#: the only other machine takes no copies while a file exists
+BROKEN_MACHINE = """
+import os
+from tiflow.errors import Unavailable
+from tiflow.store import holder
+holder.machine = lambda: "other"
+expect = holder.Holder.expect
+async def expect_or_fail(self, *arguments):
+    if os.path.exists({path!r}):
+        raise Unavailable("its disk is broken")
+    return await expect(self, *arguments)
+holder.Holder.expect = expect_or_fail
+"""
+
+
+def test_a_step_waits_for_its_second_machine(new_cluster: NewCluster, tmp_path: Path):
+    broken, runs = tmp_path / "broken", tmp_path / "runs"
+    patches = {"m1": BROKEN_MACHINE.format(path=str(broken))}
+    cluster = new_cluster(masters=1, executors=1, slots=1, patches=patches)
+    with tiflow.cluster(cluster.master_addrs):
+        job = cluster.client().job(single.impatient.submit(str(runs), str(broken)).id)
+
+    eventually(lambda: (info := job.info()).ended_at_ms or "disk is broken" in str(info.waiting), within_s=LONG_S)
+    broken.unlink()
+
+    assert job.result(timeout_s=LONG_S) == 70_000
+    assert sizes_in(runs) == [70_000]

@@ -1,18 +1,19 @@
 """Keys and fencing tokens across restores, with real processes. tests/sim/durable has many more histories."""
 
 import asyncio
-import sqlite3
+import time
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+import sqlalchemy as sa
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import payments
 from tests.system.faults.test_database_outage import metadata
+from tests.system.metadata.conftest import url  # noqa: F401  a fixture
 from tests.system.storage.test_disaster import logs, lose_all_disks, restore
 from tiflow.client.client import Client
 from tiflow.client.durable.job import as_job
@@ -20,8 +21,11 @@ from tiflow.client.durable.submission import submit
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
 from tiflow.master.leadership import Leadership
+from tiflow.meta.tables import PROJECTION, open_engine
+from tiflow.rpc import api
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import History
+from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 EFFECTS = 8
 DAY_MS = 24 * 3_600_000
@@ -36,18 +40,24 @@ def finish(client: Client) -> None:
     assert client.wait("order", timeout_s=60).state == "Finished"
 
 
-def shift_times(database: Path, by_ms: int) -> None:
-    with closing(sqlite3.connect(database)) as connection, connection:
-        connection.execute("UPDATE jobs SET submitted_at_ms = submitted_at_ms + ?", (by_ms,))
+def shift_fence(url: str, by_ms: int) -> None:  # noqa: F811
+    """Change the database as if the clock of a leader had been wrong. The times of the jobs need not show that."""
+    engine = open_engine(url)
+    with engine.begin() as connection:
+        assert connection.scalar(sa.select(PROJECTION.c.next_fence)) > 1 << 50
+        connection.execute(PROJECTION.update().values(next_fence=PROJECTION.c.next_fence + by_ms * 1_000))
+    engine.dispose()
 
 
 @pytest.mark.tier(2)
 def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
-    new_cluster: Callable[..., Cluster], tmp_path: Path
+    new_cluster: Callable[..., Cluster],
+    tmp_path: Path,
+    url: str,  # noqa: F811
 ):
-    books, file, database = tmp_path / "books", tmp_path / "backup", tmp_path / "db"
+    books, file = tmp_path / "books", tmp_path / "backup"
     config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
-    one = new_cluster(masters=1, executors=1, slots=4, metadata_url=f"sqlite:///{database}", master_config=config)
+    one = new_cluster(masters=1, executors=1, slots=4, metadata_url=url, master_config=config)
     client = one.client()
     submit(client, as_job(payments.order.options(id="order")), (str(books),), {})
     client.run_python(f"{payments.__name__}:charge_and_wait", [str(books)] * 2, id="plain")
@@ -59,12 +69,12 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 
     lose_all_disks(one)
-    shift_times(database, DAY_MS)
+    shift_fence(url, DAY_MS)
     one._processes["m1"].argv = [*one._processes["m1"].argv, "--restore-from-metadata"]
     one.restart("m1")
     assert one.wait_exit("m1") != 0
     assert "behind the restored data" in logs(one)
-    shift_times(database, -DAY_MS)
+    shift_fence(url, -DAY_MS)
     restore(one)
     eventually(lambda: "jobs_restored" in logs(one), within_s=30)
     client.resume("order")
@@ -89,6 +99,33 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     assert [len(found) for found in keys.values()] == [1] * EFFECTS, keys
     assert len(set.union(*keys.values())) == EFFECTS
     assert all(first < second < third < 1 << 53 for first, second, third in fences.values()), fences
+
+
+@pytest.mark.tier(2)
+def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_a_restore(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    books, file, lines = tmp_path / "books", tmp_path / "backup", tmp_path / "lines"
+    group = GroupSpec("g", Python(f"{payments.__name__}:charge_line"), 0, items_file=str(lines))
+
+    def run(cluster: Cluster, customers: str) -> None:
+        lines.write_text("".join(f"{books} {customer}\n" for customer in customers))
+        client = cluster.client()
+        job = client._masters.call(api.TriggerSchedule("bill", "token", round(time.time() * 1_000)))
+        assert client.wait(job.id, timeout_s=60).state == "Finished"
+
+    one = new_cluster(masters=1, executors=1)
+    one.client().schedules.create("bill", JobSpec("", (group,)), "0 0 29 2 *")
+    one.cli("cluster", "backup", str(file), check=True)
+    run(one, "bcd")
+    two = Cluster(masters=1, executors=1)
+    where = ["--data-dir", str(two.data_dir("m1")), "--advertise-addr", two.addresses["m1"]]
+    two.cli("cluster", "restore", str(file), *where, "--peers", two.master_addrs, check=True)
+    with two:
+        run(two, "cdae")
+
+    pairs = {tuple(line.split()[:2]) for line in books.read_text().splitlines()}
+    assert len(pairs) == len({key for _, key in pairs}) == len("abcde")
 
 
 @pytest.mark.parametrize("ahead", [{"wall_ms": 9_000}, {"next_placement": 9_000_000}])

@@ -357,9 +357,8 @@ class Recorder:
         spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
         put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", 1, now_ms, paused=True)
         items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
-        self.propose(
-            put, TriggerSchedule("rare", "rare-now", "now", now_ms, items), PauseSchedule("rare", False, now_ms)
-        )
+        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",))
+        self.propose(put, trigger, PauseSchedule("rare", False, now_ms))
         uid = state.schedules["rare"].uid
         self.propose(FireSchedule("rare", uid, now_ms, now_ms, "rare-1", now_ms + 1, items))
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
@@ -595,6 +594,7 @@ class Recorder:
                 replace(
                     main,
                     cause=Cause("Failed", "cloned", "error", "tick", 1, 2, 3),
+                    keys_by_item=True,
                 ),
             ),
         )

@@ -22,6 +22,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
 )
 from tiflow.sched.state.model import Job
+from tiflow.spec.items import items_encode
 from tiflow.spec.keys import derive_key, first_fence
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
@@ -74,6 +75,16 @@ def test_a_run_has_the_key_of_its_time_although_the_schedule_was_deployed_again(
 
     assert fire(again).key == key
     assert len({key, fire(cluster, "next").key, fire(other).key}) == 3
+
+
+@pytest.mark.parametrize(("lines", "keys_by_item"), [("ab", True), ("aba", False)])
+def test_equal_items_of_a_run_do_not_share_a_key(lines: str, keys_by_item: bool):
+    cluster = founded()
+    cluster.apply(replace(PUT, spec=JobSpec("j", (replace(GROUP, count=0, items_file="/f"),))))
+
+    run = cluster.apply(TriggerSchedule("tick", "one", "token", START_MS, {"g": (len(lines), items_encode(lines))}))
+
+    assert run.spec.groups[0].keys_by_item is keys_by_item
 
 
 def test_the_notification_of_a_missed_run_has_the_key_of_its_time():

@@ -18,7 +18,7 @@ from zlib import crc32
 from msgspec import Struct, msgpack
 
 from tiflow.client.durable.ledger import ask
-from tiflow.errors import NoSpace, NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
+from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.spec.failures import cut
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Blob
 from tiflow.spec.python import calls, packing, pickler, running
@@ -110,7 +110,7 @@ def job_arguments(args: tuple[Any, ...], kwargs: Mapping[str, Any], keep: Callab
 
 class Store:
     """The blobs of a worker process. If they fail, the task does, because the function must not see that. If there
-    is no room for a value, the task waits, so that the step that has made the value need not run again."""
+    is no room for a value, or a machine does not answer, the task waits, so that no step needs to run again."""
 
     def __init__(self, process: Process, attempt: Attempt) -> None:
         self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
@@ -139,12 +139,12 @@ class Store:
         while True:
             try:
                 return action()
-            except (ResourceExhausted, NoSpace) as error:
+            except (ResourceExhausted, Unavailable, OutcomeUnknown) as error:
                 ask(self._process, StepRequest(no_room=str(error)[:ERROR_CHARS_MAX]))
                 until_s = time.monotonic() + STORE_S_MAX
                 continue
             except TiflowError as error:
-                if not isinstance(error, Unavailable | OutcomeUnknown | NotFound) or time.monotonic() > until_s:
+                if not isinstance(error, NotFound) or time.monotonic() > until_s:
                     self._process.leave(f"a large value of a step cannot be stored or read: {error}")
             time.sleep(0.5)
 

@@ -41,7 +41,8 @@ def current_step() -> CurrentStep:
     env = os.environ
     if running.job is not None or "TIFLOW_JOB_KEY" not in env:
         return CurrentStep("", 0, 1, os.urandom(16).hex())
-    key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], int(env["TIFLOW_INDEX"]))
+    task = env.get("TIFLOW_ITEM_KEY") or int(env["TIFLOW_INDEX"])
+    key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
     return CurrentStep(env["TIFLOW_JOB_ID"], 0, int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]))
 
 

@@ -19,6 +19,7 @@ from tiflow.exec.guardian.protocol import (
 from tiflow.exec.run.output_files import OutputCollector
 from tiflow.spec import names
 from tiflow.spec.failures import cut
+from tiflow.spec.keys import item_key
 from tiflow.spec.notifications import event_variables
 
 #: The number of a batch, the index of its running task, and the time at which that task started (see `procs.now`).
@@ -141,6 +142,7 @@ class Driver(ABC, Generic[P]):
 def identity_variables(run: Run) -> dict[str, str]:
     """Return the variables that `env` of a job cannot replace, because it may be the environment of another task."""
     assignment = run.assignment
+    has_item_key = assignment.spec.keys_by_item and run.items
     return {
         "TIFLOW_JOB_ID": names.bare(assignment.job_id),
         "TIFLOW_PROJECT": names.project_in(assignment.job_id),
@@ -148,6 +150,7 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_JOB_KEY": assignment.job_key,
         "TIFLOW_GROUP": assignment.group,
         "TIFLOW_INDEX": str(run.start),
+        "TIFLOW_ITEM_KEY": item_key(run.items[0]) if has_item_key else "",
         "TIFLOW_ATTEMPT": str(assignment.attempt),
         "TIFLOW_FENCE": str(assignment.placement),
     }

@@ -32,6 +32,7 @@ from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_limits, res
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
 from tiflow.spec.failures import CannotRun, TryAgain, cut, describe_with, traceback_of
+from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     ERROR_CHARS_MAX,
     RESULT_INLINE_BYTES_MAX,
@@ -258,6 +259,7 @@ class Worker:
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
         is_pool = type(batch.spec.work) is Call
+        has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         notify_ns = boot_ns() + NOTIFY_NS
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
@@ -269,6 +271,8 @@ class Worker:
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
                 break
             _set_variable(b"TIFLOW_INDEX", b"%d" % index)
+            if has_item_keys:
+                _set_variable(b"TIFLOW_ITEM_KEY", item_key(batch.items[index - batch.start]).encode())
             result = run_task(batch, index)
             streams.flush()  # before the agent can read its End
             is_intact = streams.check()

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.tasks import Scope
 from tiflow.exec import MEMBER_FD_VARIABLE
-from tiflow.exec.data.results import ResultTooLarge
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, is_out_of_room
 from tiflow.exec.worker import member_log, member_protocol
 from tiflow.exec.worker.member_log import MemberLog
 from tiflow.exec.worker.member_protocol import Link
@@ -65,6 +65,7 @@ class _Process:
         self._has_handler = asyncio.Event()
         self._early: list[member_protocol.Note] = []  #: notes that arrived before there was a handler
         self._has_ended = False
+        self._is_stopped = False
         self._tasks = Scope("member")
 
     async def run(self, sock: socket.socket) -> None:
@@ -74,7 +75,7 @@ class _Process:
         begin = await self._begun
         sys.path[:0] = map(os.path.abspath, begin.about.path)
         outcome = await self._run_member(begin)
-        self._agent.tell(_end_message(begin, outcome))
+        self._agent.tell(await self._end_message(begin, outcome))
         self._has_ended = True
         await self._agent.drain()
 
@@ -122,6 +123,7 @@ class _Process:
         elif isinstance(note, member_protocol.Rows):
             self._handler.on_rows(note.rows, note.removed)
         elif isinstance(note, member_protocol.Stop):
+            self._is_stopped = True
             self._handler.on_stop(note.reason)
 
     async def _answer(self, what: member_protocol.Question) -> member_protocol.Answer:
@@ -134,19 +136,25 @@ class _Process:
             return await self._handler.on_request(what.request)
         raise AssertionError(f"agents do not send {type(what).__name__}")
 
-
-def _end_message(begin: member_protocol.Begin, outcome: Outcome) -> member_protocol.End:
-    about = begin.about
-    if outcome.result is None:
-        return member_protocol.End(error=outcome.error, final=outcome.final, stopped=outcome.stopped)
-    task = about.job_uid, begin.group, begin.index, about.attempt
-    try:
-        result = begin.result_writer.write(*task, outcome.result, is_durable=begin.group == MASTER_GROUP)
-    except ResultTooLarge as error:
-        return member_protocol.End(error=str(error), final=True)
-    except OSError as error:
-        return member_protocol.End(error=f"OSError: {error}")
-    return member_protocol.End(result=result)
+    async def _end_message(self, begin: member_protocol.Begin, outcome: Outcome) -> member_protocol.End:
+        """The result of a job master waits for room until it is stopped, because its job must not run again."""
+        if outcome.result is None:
+            return member_protocol.End(error=outcome.error, final=outcome.final, stopped=outcome.stopped)
+        task = begin.about.job_uid, begin.group, begin.index, begin.about.attempt
+        is_durable, has_waited = begin.group == MASTER_GROUP, False
+        while True:
+            try:
+                result = begin.result_writer.write(*task, outcome.result, is_durable=is_durable)
+                return member_protocol.End(result=result)
+            except ResultTooLarge as error:
+                return member_protocol.End(error=str(error), final=True)
+            except OSError as error:
+                if self._is_stopped or not (is_durable and is_out_of_room(error)):
+                    return member_protocol.End(error=f"OSError: {error}")
+                if not has_waited:
+                    print(f"tiflow: waiting for room: {error}", file=sys.stderr, flush=True)
+                has_waited = True
+            await asyncio.sleep(NO_ROOM_PAUSE_S)
 
 
 async def _run(sock: socket.socket) -> None:

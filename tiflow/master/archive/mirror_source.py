@@ -120,7 +120,7 @@ class MirrorSource:
         checkpoints = self._take_checkpoints(refused)
         is_cut = archived < until or revision < state.revision or bool(self._changed_keys)
         written = await asyncio.to_thread(lambda: [build() for build in builders]) if builders else []
-        return Batch(Position(revision, archived), (*written, *checkpoints), deleted, is_cut)
+        return Batch(Position(revision, archived), (*written, *checkpoints), deleted, is_cut, state.next_placement)
 
     async def version(self, uid: int) -> JobVersion | None:
         self._files_in_flight.clear()

@@ -28,9 +28,10 @@ from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.prune import has_had_jobs
-from tiflow.sched.state.commands import CancelJob, PruneJobs, RestoreJob, WriteCheckpoints
+from tiflow.sched.state.commands import CancelJob, PlaceTasks, PruneJobs, RestoreJob, WriteCheckpoints
 from tiflow.sched.state.model import JobState
 from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.keys import FENCES_PER_MS
 from tiflow.spec.model import SECRET_FILE, JobSpec
 
 RETRY_S = 0.5
@@ -113,8 +114,9 @@ class Takeover:
                 f"the metadata database belongs to cluster {lost.cluster_id}, but this cluster was restoring jobs of "
                 f"cluster {state.restored_from}: another cluster has taken over the database; stop one of the two"
             )
-        check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.newest_at_ms)
+        check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.next_fence // FENCES_PER_MS)
         await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))
+        await self._proposer.propose_internal(PlaceTasks((), first_id=lost.next_fence))
         history = History(self._engine, lost.cluster_id)
         ended = await asyncio.to_thread(history.submissions, state.limits.clients_max)
         for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):

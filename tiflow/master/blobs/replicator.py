@@ -121,6 +121,8 @@ class BlobReplicator:
             ):
                 places[uid] = Place(uid, session.machine, False, inventory.size_bytes if inventory else 0)
         for address in self.masters:
+            if address not in live and self._is_down(address):
+                continue
             inventory, host = inventories.get(address), address_host(address)
             if inventory:
                 places[address] = Place(address, inventory.machine, True, inventory.size_bytes)
@@ -129,6 +131,13 @@ class BlobReplicator:
             else:
                 places[address] = Place(address, host, True, 0)  # a guess, until the master reports its machine
         return Places(places, live)
+
+    def _is_down(self, address: str) -> bool:
+        """Whether a follower does not answer. Nothing waits for its copies then, because the log does not either."""
+        names = [member.name for member in self._replica.other_members if member.address == address]
+        peers = self._replica.raft.status().peers if names else ()
+        silences_ms = (peer.last_contact_ms for peer in peers if peer.name in names)
+        return any(one is None or one > SILENT_S * 1_000 for one in silences_ms)
 
     def route(self, holder: str, ticket: Callable[[str], bytes] = lambda uid: b"") -> Route:
         if holder in self.masters:

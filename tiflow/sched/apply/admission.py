@@ -57,6 +57,7 @@ from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.items import are_distinct
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
     ERROR_CHARS_MAX,
@@ -284,7 +285,13 @@ def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
 def _trigger_schedule(state: Tables, command: TriggerSchedule) -> TriggerSchedule:
     check_fields(command)
     schedule = state.schedules.get(command.name)
-    return command if schedule is None else replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)))
+    if schedule is None:
+        return command
+    return replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)), distinct=_distinct(command))
+
+
+def _distinct(command: FireSchedule | TriggerSchedule) -> tuple[str, ...]:
+    return tuple(name for name, (_, blocks) in command.items.items() if are_distinct(blocks))
 
 
 def _fire_schedule(state: Tables, command: FireSchedule) -> FireSchedule:
@@ -293,7 +300,7 @@ def _fire_schedule(state: Tables, command: FireSchedule) -> FireSchedule:
     if schedule is None or not command.job_id or command.failure:
         return command
     try:
-        return replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)))
+        return replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)), distinct=_distinct(command))
     except Rejected as error:
         return replace(command, items={}, failure=str(error)[:ERROR_CHARS_MAX])
 

@@ -227,6 +227,7 @@ def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> 
     for at, group in enumerate(groups):
         if group.items_from and group.name in command.items:
             count, items = command.items[group.name]
+            group = replace(group, keys_by_item=group.name in command.distinct)
             groups[at] = replace(group, count=count, items=items, items_glob="", items_file="")
     return replace(schedule.spec, id=command.job_id, groups=tuple(groups))
 

@@ -290,6 +290,7 @@ class FireSchedule(Record, frozen=True, tag=17):
     items: ItemsRead = {}  #: items of the groups whose spec names their source
     failure: str = ""  #: why the items cannot be read; there is no run then
     spec_bytes: int = 0
+    distinct: tuple[str, ...] = ()  #: the groups whose `items` all differ; set by `admit`, because it can take long
 
 
 class RewindSchedule(Record, frozen=True, tag=35):
@@ -320,6 +321,7 @@ class TriggerSchedule(Record, frozen=True, tag=22):
     items: ItemsRead = {}  #: see FireSchedule
     by: str = ""
     spec_bytes: int = 0
+    distinct: tuple[str, ...] = ()  #: see FireSchedule
 
 
 class DrainExecutor(Record, frozen=True, tag=12):

@@ -23,6 +23,7 @@ def upgrade(op: Operations) -> None:
         _column("term", sa.BigInteger()),
         _column("revision", sa.BigInteger()),
         _column("archived", sa.BigInteger()),
+        _column("next_fence", sa.BigInteger()),
         if_not_exists=True,
     )
     op.create_table(
