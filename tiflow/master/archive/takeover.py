@@ -116,7 +116,7 @@ class Takeover:
             )
         check_clock_for_restore(self._config, self._proposer.wall_ms(), lost.next_fence // FENCES_PER_MS)
         await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))
-        await self._proposer.propose_internal(PlaceTasks((), first_id=lost.next_fence))
+        await self._proposer.propose(PlaceTasks((), first_id=lost.next_fence))
         history = History(self._engine, lost.cluster_id)
         ended = await asyncio.to_thread(history.submissions, state.limits.clients_max)
         for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):
