@@ -104,7 +104,7 @@ class Hello(_message.Message):
     def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: bool = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing")
+    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects")
     class PreparingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +119,7 @@ class Heartbeat(_message.Message):
     HOLD_FIELD_NUMBER: _ClassVar[int]
     LEASE_LEFT_MS_FIELD_NUMBER: _ClassVar[int]
     PREPARING_FIELD_NUMBER: _ClassVar[int]
+    FULL_PROJECTS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
     stuck: str
@@ -126,7 +127,8 @@ class Heartbeat(_message.Message):
     hold: int
     lease_left_ms: int
     preparing: _containers.ScalarMap[int, str]
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ...) -> None: ...
+    full_projects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
     __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes")

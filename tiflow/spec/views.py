@@ -80,7 +80,7 @@ class FollowUpInfo(Struct, frozen=True):
 class Filter(Struct, frozen=True):
     """A condition that an executor has to meet to run a task."""
 
-    name: str  #: connected, drain, selector, capacity, slots, resource, max-per-executor or lost
+    name: str  #: disk, connected, drain, selector, capacity, slots, resource, max-per-executor or lost
     wants: str  #: required value, as in a job file, for example "gpu=1"
     removes: int  #: executors that do not meet this condition
     leaves: int  #: executors that meet this condition and all previous ones

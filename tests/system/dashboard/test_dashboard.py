@@ -247,6 +247,9 @@ def test_executors_schedules_and_projects_are_managed(person: Person, http: Http
     person.finds_it_accessible()
     person.presses("Control+a", "7", "Enter")
     person.sees("default 0 of 7")
+    name = person.main.get_by_role("columnheader", name="Project").bounding_box()
+    assert name is not None
+    assert name["width"] > 150, "the other columns leave room for the name"
     person.finds_it_accessible()
 
     person.page.goto(f"{person.url}docs")

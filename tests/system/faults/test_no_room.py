@@ -1,7 +1,8 @@
 """Jobs wait when their project or the disks have no room. No step runs twice, and other projects go on."""
 
+import hashlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -9,8 +10,11 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK
+from tests.support.volumes import small_disks
+from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
 from tiflow.client.durable.submission import submit
+from tiflow.rpc import api
+from tiflow.spec.model import Blob
 
 pytestmark = pytest.mark.tier(2)
 NewCluster = Callable[..., Cluster]
@@ -134,3 +138,104 @@ def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_pa
     full.unlink()
 
     assert job.result() == 100_000
+
+
+def test_waiting_values_survive_a_change_of_the_leader(new_cluster: NewCluster, tmp_path):
+    cluster, log = new_cluster(masters=3, executors=1, slots=2, master_config=CONFIG), tmp_path / "log"
+    client, (export, _) = cluster.client(), workflows(log)
+    client.projects.set("default", data_max="50KiB")
+    jobs = [submit(client, export.options(), (name, 100_000, 1, name == "task"), {}) for name in ("call", "task")]
+    for job in jobs:
+        wait_for_reason(client, job.id, "--data-max")
+
+    cluster.kill(leader := cluster.wait_leader())
+    cluster.wait_leader(other_than=leader)
+    for job in jobs:
+        wait_for_reason(client, job.id, "--data-max")
+    client.projects.set("default", data_max=0)
+
+    assert [job.result() for job in jobs] == [100_000] * 2
+    assert sorted(log.read_text().split()) == ["call-0", "task-0"]
+
+
+def test_old_results_give_way_to_new_work(new_cluster: NewCluster):
+    config = CONFIG | {"metadata": {"retention": "0s"}}
+    client = new_cluster(masters=1, executors=1, master_config=config).client()
+    client.projects.set("default", data_max="1MiB")
+    jobs = []
+
+    for size in range(300_000, 300_005):
+        jobs.append(client.run_python(bytes, [size]))
+        assert jobs[-1].wait(timeout_s=LONG_S / 3).state == "Finished"
+
+    eventually(lambda: client.projects.get("default").data_bytes in range(600_000, 601_000))
+    assert [len(result.value) for job in jobs for result in job.results()] == list(range(300_000, 300_005))
+
+
+def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewCluster):
+    cluster = new_cluster(masters=1, executors=0, master_config=CONFIG)
+    (client := cluster.client()).projects.set("default", data_max="1MiB")
+    blobs = (Blob(hashlib.sha256(bytes(2 * MIB)).hexdigest(), 2 * MIB),)
+    client._masters.call(api.KeepBlobs("a" * 32, "default", blobs, only_lease=True))
+
+    with pytest.raises(tiflow.ResourceExhausted, match="--data-max"):
+        client._masters.call(api.KeepBlobs("a" * 32, "default", blobs))
+
+
+def test_workflows_that_hold_the_data_end_while_others_wait_for_it(new_cluster: NewCluster, tmp_path):
+    few = """
+from msgspec.structs import replace
+from tiflow.master.leader import scheduling_loop
+scheduling_loop.LIMITS = replace(scheduling_loop.LIMITS, stalled_max=1)
+"""
+    cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches={"m1": few})
+    client, (export, _) = cluster.client(), workflows(tmp_path / "log")
+    client.projects.set("default", data_max="1MiB")
+    make = tiflow.task(lambda: bytes(600_000))
+
+    @tiflow.job
+    def hold() -> int:
+        size = len(make())
+        tiflow.wait_for_signal("go")
+        return size
+
+    holder = submit(client, hold.options(), (), {})
+    eventually(lambda: any(one.signal for one in client.explain(holder.id)) and not holder.info().running, LONG_S)
+    waiting = submit(client, export.options(), ("waits", 600_000), {})
+    wait_for_reason(client, waiting.id, "--data-max")
+    wait_for_reason(client, client.run_command(["true"], selectors=["none"]).id, "wait for room")
+    holder.signal("go")
+
+    assert [job.result(timeout_s=LONG_S / 3) for job in (holder, waiting)] == [600_000] * 2
+
+
+@pytest.fixture
+def small_executor(tmp_path: Path) -> Iterator[Path]:
+    with small_disks(tmp_path, ["e1"], 64 * MIB):
+        yield tmp_path
+
+
+def test_a_project_that_fills_an_executor_stops_only_itself(small_executor: Path, new_cluster: NewCluster):
+    config = {"retention": {"disk-reserve": "4MiB"}}
+    cluster = new_cluster(
+        masters=1, executors=1, data_dir=small_executor, master_config=CONFIG, executor_config=config
+    )
+    client = cluster.client()
+    client.projects.set("greedy")
+    talk = ["sh", "-c", "head -c 1000000 /dev/zero; sleep 0.2"]
+    batch = client.run_python(bytes, [4 * MIB] * 9, project="greedy")
+    batch.wait(timeout_s=LONG_S)
+    waiting = client.run_command(talk, count=40, project="greedy")
+
+    def waits(job: tiflow.JobHandle) -> bool:
+        return any("logs of project greedy" in one.reason for one in client.explain(job.id))
+
+    eventually(lambda: waits(waiting) and "delete ended jobs" in cluster.cli("status").stdout, LONG_S)
+    assert client.run_command(talk).wait(timeout_s=LONG_S).state == "Finished"
+    client.cancel(waiting.id)
+    cluster.restart("e1")
+    cluster.wait_executors(1, LONG_S)
+    late = client.run_command(["sleep", "0.2"], count=20, project="greedy")
+    eventually(lambda: waits(late), LONG_S)
+    batch.delete()
+    assert late.wait(timeout_s=LONG_S).state == "Finished"

@@ -12,6 +12,7 @@ the directory of its job, where no task can reach them, and only then reports th
     recent_output   the newest output of pool calls, in memory
     attempts        times and outcomes of ended attempts, in SQLite
     disk            prunes logs, and reports a full disk
+    shares          finds the projects whose files take too much of the disk
     lineage         sets aside the data of jobs that belong to another cluster, or to another history of this cluster
     location        tells a restart of an executor from the start of a copy of its directory
 

@@ -45,7 +45,12 @@ def missing_bytes(data_dir: str, reserve_bytes: int) -> int:
 def used_bytes(directory: str, uid: int) -> int:
     """Return the disk space that the files of a directory take, in bytes."""
     with task_user.file_access(uid):
-        return sum(_sizes(directory))
+        return size_bytes(directory)
+
+
+def size_bytes(directory: str) -> int:
+    """Like `used_bytes`, for a directory of the agent."""
+    return sum(_sizes(directory))
 
 
 def _sizes(directory: str) -> Iterator[int]:

@@ -7,6 +7,7 @@
     logs/workers.log                                     output of worker processes outside of tasks
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `lineage`
     histories.json                                       see `lineage`
+    projects.msgpack                                     the project of each job; see `shares`
     work/<box>/                                          all that one process of a task can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
     work/<box>/<process>.unpacked, .tick                 see `unpacking`

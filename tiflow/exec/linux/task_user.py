@@ -21,7 +21,8 @@ from tiflow.exec.linux import procs, syscalls
 
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
 _PR_SET_DUMPABLE = 4
-_OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", "histories.json")  #: see `layout`
+#: see `layout`
+_OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", "histories.json", "projects.msgpack")
 
 
 class Unusable(Exception):

@@ -463,6 +463,7 @@ class Session:
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
+        beat.full_projects.extend(self._runner.shares.full_projects)
         preparing = self._runner.preparer.activities()
         if preparing:
             beat.preparing.update(preparing)

@@ -10,6 +10,7 @@ import structlog
 
 from tiflow.exec.agent.actions import Action, Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data.shares import DiskShares
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Event,
@@ -48,6 +49,7 @@ class Runner:
         self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
         self.members = self._member_driver.members
         self.workers = self._python_driver.workers
+        self.shares = DiskShares(context.data_dir, context.config.retention.disk_reserve.bytes)
         self.preparer = Preparer(context, self.perform, self._assignments_in_use)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
@@ -62,6 +64,7 @@ class Runner:
 
     def assign(self, assignments: Sequence[Assignment]) -> None:
         """Accept placements, and prepare those that are not ready."""
+        self.shares.note(assignments)
         unprepared = [one for one in assignments if not (one.is_ready or self._agent.has(one.placement))]
         self.perform(self._agent.assign(assignments, now()))
         for assignment in unprepared:

@@ -61,7 +61,7 @@ class BlobService:
         keys = [Key(project, blob) for blob in request.blobs]
         is_new = await self._lease(replicator, request, keys)
         kept, until_s = partial(Kept, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
-        if is_new and request.result is not None and len(keys) == 1:
+        if is_new and not request.only_lease and request.result is not None and len(keys) == 1:
             self._adopt(replicator, keys[0], request)
         while not request.only_lease and request.lease in replicator.catalog.leases:
             places, entries = replicator.places(), replicator.catalog.entries

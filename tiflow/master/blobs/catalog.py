@@ -1,7 +1,7 @@
 """What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
 
 Each sweep sets the `Use` of every blob from the leases, the state and the archive. A blob is *needed* while a lease,
-a schedule or an unfinished job refers to it, or while it is the result of a job. Needed blobs count for the quota of
+a schedule or an unfinished job refers to it, or while it is a recent result of a job. Needed blobs count for the quota of
 their project. The other blobs of ended jobs give way to needed blobs of their own project; if their jobs have
 succeeded, they also give way on a full disk.
 """
@@ -106,10 +106,17 @@ class Catalog:
                     del self.entries[key]
 
     def check_quota(self, state: Tables, project: str, keys: Iterable[Key]) -> None:
-        """Raise QuotaExceeded if the project may not need these blobs, too."""
-        new = (key for key in set(keys) if not (key in self.entries and self.entries[key].is_needed))
-        need = Need(data_bytes=sum(key.blob.size_bytes for key in new))
-        check_quota(state, project, need, Level.RUNNING, self.needed_bytes[project])
+        """Raise QuotaExceeded if the project may not need these blobs, too. A blob that is leased but not stored yet
+        is checked again, because a lease that is taken up after a change of the leader has passed no check."""
+        new_bytes, used_bytes = 0, self.needed_bytes[project]
+        for key in set(keys):
+            entry = self.entries.get(key)
+            if entry is None or not entry.is_needed:
+                new_bytes += key.blob.size_bytes
+            elif not entry.was_stored:
+                new_bytes += key.blob.size_bytes
+                used_bytes -= key.blob.size_bytes
+        check_quota(state, project, Need(data_bytes=new_bytes), Level.RUNNING, used_bytes)
 
     # ---- what is needed
 

@@ -1,6 +1,8 @@
 """Collects the blobs that schedules and jobs refer to, from the state and from the archive."""
 
+from collections import Counter
 from collections.abc import Collection
+from operator import itemgetter
 
 import structlog
 from msgspec import Struct
@@ -11,6 +13,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.replica.replica import Replica
 from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.model import Schedule
+from tiflow.sched.state.quota import data_quota
 from tiflow.spec.blobs import Key
 from tiflow.spec.model import Millis
 
@@ -53,7 +56,13 @@ async def find_references(replica: Replica, archive: Archive) -> References:
     except Unavailable as error:
         log.warning("blobs_not_removed", throttle="blobs_not_removed", reason=str(error))
         archived, found.has_archive = [], False
-    async for key, use, ended_at_ms in in_slices(archived):
-        if use == Use.RESULT or ended_at_ms > ended_after_ms:
+    result_bytes = Counter[str]()  # by project
+    async for key, use, ended_at_ms in in_slices(sorted(archived, key=itemgetter(2), reverse=True)):
+        if use == Use.RESULT:
+            # Older results are kept like the data of failed jobs. Otherwise its history would stop a busy project.
+            is_recent = result_bytes[key.project] < data_quota(replica.state, key.project) // 2
+            result_bytes[key.project] += key.blob.size_bytes
+            found.add(key, Use.RESULT if is_recent else Use.RETRY, ended_at_ms)
+        elif ended_at_ms > ended_after_ms:
             found.add(key, use, ended_at_ms)
     return found

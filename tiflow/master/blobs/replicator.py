@@ -378,8 +378,5 @@ class BlobReplicator:
             if entry is None or entry.is_needed or began_s < entry.touched_s + LINGER_S:
                 continue
             size_bytes[key.project] += key.blob.size_bytes
-            if size_bytes[key.project] > self.quota_bytes(key.project):
+            if size_bytes[key.project] > data_quota(self._replica.state, key.project):
                 self.catalog.discard(key, entry)
-
-    def quota_bytes(self, project: str) -> int:
-        return data_quota(self._replica.state, project)

@@ -29,11 +29,12 @@ from tiflow.sched.apply.tasks import reusable_slots
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.locality import Holders
-from tiflow.sched.plan.planner import first_places, plan
+from tiflow.sched.plan.planner import Avoided, first_places, plan
 from tiflow.sched.state.commands import PlaceTasks, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import room_max
 from tiflow.spec.keys import first_fence
+from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.views import Explanation
 
 TASKS_PER_PLAN_MAX = 10_000
@@ -86,19 +87,33 @@ class Placer:
         now_ms = self._proposer.now_ms()
         return {uid: room for uid, room in able.items() if not state.excluded_ms(executors[uid], now_ms)} or able
 
+    def _full_executors(self) -> dict[str, tuple[str, ...]]:
+        """Return by project the uids of the executors on which its files take too much of the disk. The only project
+        of a cluster may fill the disks."""
+        found: dict[str, tuple[str, ...]] = {}
+        if any(name != DEFAULT_PROJECT for name in self._machine.state.projects):
+            for uid, session in self._sessions.items():
+                for project in session.full_projects:
+                    found[project] = (*found.get(project, ()), uid)
+        return found
+
+    def _avoided(self) -> Avoided:
+        return dict(chain(self.refusals.avoided(monotonic()).items(), self._full_executors().items()))
+
     def _backlog(self, uid: int, group: str) -> int:
         return self.times.backlog(self._machine.state, uid, group)
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""
-        return explain(
-            self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog, self._dispatcher.keys
-        )
+        state, now_ms, keys = self._machine.state, self._proposer.now_ms(), self._dispatcher.keys
+        job = state.job_of(uid)
+        full = self._full_executors().get(job.spec.project, ()) if job else ()
+        return explain(state, uid, now_ms, self.targets(), self._backlog, keys, full)
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
         tasks = tasks_for_sample(state) if self._is_large else 0
-        keys, holders, avoided = self._dispatcher.keys, self.holders, self.refusals.avoided(monotonic())
+        keys, holders, avoided = self._dispatcher.keys, self.holders, self._avoided()
         if tasks and (
             sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
         ):
@@ -201,6 +216,8 @@ class Placer:
         self._place_with(first)
 
     def _first_targets(self, job: Job, groups: list[Group]) -> dict[str, int]:
+        if job.spec.project in self._full_executors():
+            return {}  # the next plan places them
         if not self._is_large:
             return self.targets()
         tasks = sum(group.count for group in groups)
@@ -229,7 +246,7 @@ class Placer:
                 ending,
                 self._dispatcher.keys,
                 self.holders,
-                self.refusals.avoided(monotonic()),
+                self._avoided(),
             )
             return PlaceTasks(tuple(places))
 

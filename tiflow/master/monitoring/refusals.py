@@ -12,7 +12,7 @@ from tiflow.spec.views import Explanation
 INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 20  #: groups of a job that are examined
 FILTERS: Final = (
-    *("connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
+    *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
     *("quota", "secret", "backoff", "none"),
 )
 

@@ -18,6 +18,7 @@ OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
 CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
 DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
+FULL_PROJECTS_MAX = 100  #: per heartbeat
 PREPARING_MAX, ACTIVITY_CHARS_MAX = 100, 200  #: of `Heartbeat.preparing`
 MERGED_BYTES_MAX = 1 << 20  #: waiting messages are sent as one if they are smaller than this together
 
@@ -40,6 +41,7 @@ class Session:
         self.closed = False
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
+        self.full_projects: list[str] = []  #: see `exec.data.shares`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.relay = ""  #: name of the master that relays the session; "": none
@@ -74,6 +76,7 @@ class Session:
         self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
         self.hold = beat.hold
+        self.full_projects = beat.full_projects[:FULL_PROJECTS_MAX]
         if self.preparing or beat.preparing:
             activities = islice(beat.preparing.items(), PREPARING_MAX)
             self.preparing = {uid: text[:ACTIVITY_CHARS_MAX] for uid, text in activities}

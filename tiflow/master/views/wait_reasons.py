@@ -60,6 +60,6 @@ class WaitReasons:
 def _reason(job: JobInfo, first: Explanation | None) -> Reason:
     if first is None:
         return Reason(None, False, job.revision, monotonic())
-    has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
+    has_none = any(one.name in ("disk", "drain", "selector", "capacity") and not one.leaves for one in first.filters)
     is_urgent = has_none or first.cause == "room" or (job.long_running and not first.candidates)
     return Reason(first, is_urgent, job.revision, monotonic())

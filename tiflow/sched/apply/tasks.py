@@ -16,7 +16,7 @@ from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
-from tiflow.sched.state.quota import free_slots
+from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
 from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, GroupSpec, Millis, RetryPolicy
@@ -41,10 +41,11 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
         constrained = (place.uid, place.group) in state.constrained
         if constrained and not limits.allow(executor, group, place.stop - place.start):
             continue
-        project = state.jobs[state.job_ids[place.uid]].spec.project
+        job = state.jobs[state.job_ids[place.uid]]
+        project = job.spec.project
         if project not in free:
             free[project] = free_slots(state, project)
-        if free[project] < place.stop - place.start:
+        if free[project] < place.stop - place.start or why_held_back(state, job):
             continue
         placement = _place(draft, group, place)
         if placement is not None:

@@ -4,8 +4,9 @@ The filters match the conditions in `candidates`. So an executor that no filter 
 and the plan places something as long as there is one.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 from typing import NamedTuple, TypeAlias
 
 from tiflow.base.values import show_duration
@@ -27,7 +28,7 @@ from tiflow.sched.state.commands import SubmitJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import APART_MS, Executor, Group, Job
-from tiflow.sched.state.quota import Level, shortage, why_stopped
+from tiflow.sched.state.quota import Level, shortage, why_held_back, why_stopped
 from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
 from tiflow.spec.model import Millis, Selector
 from tiflow.spec.selectors import selects, show
@@ -42,6 +43,7 @@ def explain(
     targets: Mapping[str, int],
     depth: Depth = lambda uid, group: UNLIMITED,
     keys: Container[str] | None = None,
+    full: Collection[str] = (),
 ) -> Iterator[Explanation]:
     """Yield an explanation for each group of a job that has waiting tasks; none if the job is unknown. Each costs
     O(executors), the first one also O(placements), so the caller may do other work between two of them.
@@ -50,6 +52,7 @@ def explain(
         state: Read-only.
         uid: Uid of the job.
         now_ms, targets, depth, keys: See `plan`.
+        full: Uids of the executors on which the files of the job's project take too much of the disk.
     """
     job = state.job_of(uid)
     if job is None:
@@ -58,7 +61,7 @@ def explain(
     for_steps = {group.name: group for group in groups if not job.paused and _awaits_step(state, group)}
     others = [group for group in groups if group.name not in for_steps]
     if others:  # first, because these may be stuck
-        yield from _explain_placing(state, others, now_ms, targets, depth, keys)
+        yield from _explain_placing(state, others, now_ms, targets, depth, keys, full)
     for group in for_steps.values():
         if group.need and (reason := shortage(state, job.spec.project, group.need, Level.ADDED)):
             yield explain_no_room(group, reason)
@@ -98,6 +101,7 @@ def _explain_placing(
     targets: Mapping[str, int],
     depth: Depth,
     keys: Container[str] | None,
+    full: Collection[str],
 ) -> Iterator[Explanation]:
     uid = groups[0].uid
     job = state.jobs[state.job_ids[uid]]
@@ -110,6 +114,9 @@ def _explain_placing(
     for group in groups:
         demand = Demand(state, job, group, depth(uid, group.name), workers)
         filters = _filters(state, group, demand, now_ms, targets, rooms)
+        if full:
+            wants = f"room for more results, output files and logs of project {job.spec.project}"
+            filters = chain([("disk", wants, lambda executor: executor.uid not in full)], filters)
         yield _explain(group, _obstacle(state, job, group, now_ms, keys), alive, filters)
 
 
@@ -237,7 +244,7 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     if earlier := recomputed_input(job, group, state.groups):
         return _Obstacle("dependency", f"after {earlier}, whose lost output files are computed again")
     project = state.project(job.spec.project)
-    if text := why_stopped(state, project.name):
+    if text := why_stopped(state, project.name) or why_held_back(state, job):
         return _Obstacle("room", text, "room")
     if 0 < project.slots_max <= state.usage_of(project.name).running:
         text = f"project {project.name} has reached its quota of {project.slots_max} slots"
@@ -323,6 +330,10 @@ def _sentence(one: Filter, alive: int) -> str:
             return f"{one.removes} of {alive} have no session with the leader, are stopping, or keep failing"
         case "drain":
             return f"{one.removes} of {alive} are draining"
+        case "disk":
+            return (
+                f"{one.removes} of {alive} have no {one.wants}; delete ended jobs of this project, or add disk space"
+            )
         case "slots":
             return f"{one.removes} of {alive} have no free slot"
         case "max-per-executor":

@@ -46,7 +46,7 @@ from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Job, Retry, group_spec
-from tiflow.sched.state.quota import free_slots
+from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import GroupSpec, Millis
@@ -56,7 +56,7 @@ SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
 NOTHING_ENDS: Mapping[str, int] = {}
 
-Avoided: TypeAlias = Mapping[tuple[int, str], tuple[str, ...]]
+Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str, ...]]
 
 
 def plan(
@@ -91,7 +91,7 @@ def plan(
         ending: By executor uid: how many of its tasks will have ended when the plan is applied.
         keys: See `missing_secret`.
         holders: Where the data of tasks is.
-        avoided: By group: uids of executors that get none of its tasks.
+        avoided: By group or by project: uids of executors that get none of its tasks.
     """
     depth = no_backlog_for_members(state, depth)
     planner = _Planner(state, now_ms, targets, budget, depth, scans, ending, keys, holders, avoided or {})
@@ -416,13 +416,13 @@ class _JobTasks:
         self._groups: list[_GroupTasks] = []
         workers = workers_by_kind(state, job)
         for group in sorted((state.groups[job.uid, name] for name in state.waiting[job.uid]), key=_position):
-            if missing_secret(state, job, group, keys):
+            if missing_secret(state, job, group, keys) or why_held_back(state, job):
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
             if spec.files is not None and recomputed_input(job, group, state.groups):
                 continue
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
-            if avoided and (uids := avoided.get((job.uid, group.name))):
+            if avoided and (uids := avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())):
                 demand.tracks_tasks, demand.avoided = True, uids
             near = partial(preferences, holders, job.spec.project, spec.attachments) if spec.attachments else None
             for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 from tiflow.sched.plan.candidates import kind_of
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Job
-from tiflow.sched.state.quota import free_slots
+from tiflow.sched.state.quota import free_slots, too_many_stalled
 from tiflow.sched.state.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
 from tiflow.spec.selectors import selects
@@ -131,6 +131,8 @@ class Demands:
                 tally.apart = max(tally.apart, ceil(apart[together] / most))
 
     def _quota(self, project: str) -> int:
+        if too_many_stalled(self._state, project, self._state.limits.stalled_max):
+            return 0
         return max(0, free_slots(self._state, project) - self._counted[project])
 
     def _choose(self, spec: GroupSpec) -> _Tally | None:

@@ -15,7 +15,7 @@ class ClusterLimits(Record, frozen=True):
     memory_bytes_max: int = 4 << 30  #: of all projects together
     project_memory_bytes: int = 512 << 20  #: the quota of a project that has none of its own, except `default`
     project_data_bytes: int = 8 << 30  #: the same for data, also of `default`
-    stalled_max: int = 16  #: a project gets no placements while this many of its tasks wait for room
+    stalled_max: int = 16  #: see `quota.why_held_back`
 
     submit_window_ms: int = 24 * 3_600_000  #: a submission with an older token is rejected
     clock_slack_ms: int = 3_600_000  #: how far the clock of a client, which stamps tokens, may be ahead
@@ -83,6 +83,11 @@ class ClusterLimits(Record, frozen=True):
     attempt_log_chars_max: int = 256 << 10  #: approximate size of the older steps of a job (`attempt_log.size`)
     attempt_logs_chars_max: int = 64 << 20  #: the same for all jobs; the least recently written are dropped first
     reason_chars_max: int = 200  #: length of the reason of a step
+
+    @property
+    def stalled_ceiling(self) -> int:
+        """A project gets no placements at all while this many of its tasks wait for room."""
+        return 4 * self.stalled_max
 
     def lost_too_often(self, lost_on: tuple[str, ...]) -> bool:
         """Whether a task that was lost on these executors may be the cause of their crashes."""

@@ -135,9 +135,28 @@ _ANYTHING = Need(memory_bytes=1)
 
 def why_stopped(state: Tables, name: str) -> str:
     """Return why no task of a project is placed until it has room again; "": its tasks are placed."""
-    if (stalled := state.usage_of(name).stalled) >= state.limits.stalled_max:
-        return f"{stalled} tasks of project {name} wait for room for their values; `tiflow status` shows why"
-    return memory_exhausted(state, name)
+    return too_many_stalled(state, name, state.limits.stalled_ceiling) or memory_exhausted(state, name)
+
+
+def why_held_back(state: Tables, job: Job) -> str:
+    """Return why the tasks of a job are not placed while many tasks of its project wait for room; "": they are.
+
+    A durable job with large values goes on, and so do its children, because its end makes room for the others."""
+    reason = too_many_stalled(state, job.spec.project, state.limits.stalled_max)
+    owner: Job | None = job
+    while reason and owner is not None:
+        if state.steps.of(owner.uid).blobs:
+            return ""
+        owner = state.job_of(owner.parent[0]) if owner.parent else None
+    return reason
+
+
+def too_many_stalled(state: Tables, name: str, limit: int) -> str:
+    """Return a reason if at least `limit` tasks of a project wait for room, and otherwise ""."""
+    stalled = state.usage_of(name).stalled
+    if stalled < limit:
+        return ""
+    return f"{stalled} tasks of project {name} wait for room for their values; `tiflow status` shows why"
 
 
 def free_slots(state: Tables, name: str) -> int:

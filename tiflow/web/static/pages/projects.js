@@ -5,7 +5,7 @@ import { Action, confirm } from "../confirm.js";
 import { paged, unseen } from "../controls.js";
 import { bytes, number, percent, plural, sum } from "../format.js";
 import { href } from "../route.js";
-import { Empty, Heading, Meter, Name, Table, loaded } from "../ui.js";
+import { Empty, Heading, Name, Table, loaded } from "../ui.js";
 
 const SETTINGS = {
   slots_max: "Running tasks",
@@ -40,10 +40,9 @@ const edit = (project) =>
 const ofQuota = (used, quota) =>
   html`${number(used)}${quota > 0 && html`<span class="muted"> of ${number(quota)}</span>`}`;
 
-const bytesOf = (used, quota) => html`${bytes(used)}<span class="muted"> of ${bytes(quota)}</span>`;
+const usedOf = (used, limit) => html`<div>${used}</div><div class="muted">of ${limit}</div>`;
+const bytesOf = (used, quota) => usedOf(bytes(used), bytes(quota));
 
-const share = (tone, part, total) =>
-  html`<${Meter} parts=${{ [tone]: part }} total=${total}>${percent(part, total)}<//>`;
 const weightOf = (project) => (project.running || project.waiting ? project.weight : 0);
 const editButton = (project) =>
   html`<${Action} needs="operator" text="Edit" of=${project.name} onClick=${() => edit(project)} />`;
@@ -58,20 +57,19 @@ function List({ projects }) {
   const weights = sum(projects, weightOf);
   const columns = [
     ["Project", "", (one) => html`<${Name} href=${href("jobs", "", { project: one.name })} text=${one.name} />`],
-    ["Running", "w3 number wrap", (one) => ofQuota(one.running, one.slots_max)],
-    ["Waiting", "w3 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
-    ["Jobs", "w2 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
-    ["Memory", "w3 number wrap wide", (one) => bytesOf(one.memory_bytes, one.memory_quota_bytes)],
-    ["Data", "w3 number wrap wide", (one) => bytesOf(one.data_bytes, one.data_quota_bytes)],
+    ["Running", "w2 number wrap", (one) => ofQuota(one.running, one.slots_max)],
+    ["Waiting", "w2 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
+    ["Jobs", "w1 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
+    ["Memory", "w2 number wrap wide", (one) => bytesOf(one.memory_bytes, one.memory_quota_bytes)],
+    ["Data", "w2 number wrap wide", (one) => bytesOf(one.data_bytes, one.data_quota_bytes)],
     ["Weight", "w1 number wide", (one) => one.weight],
-    ["Share now", "w4 wide", (one) => share("run", one.running, running)],
-    ["Fair share", "w4 wide", (one) => share("off", weightOf(one), weights)],
+    ["Share", "w2 number wrap wide", (one) => usedOf(percent(one.running, running), percent(weightOf(one), weights))],
     [unseen("Actions"), "w2 number buttons", editButton],
   ];
   const table = (rows) => html`<${Table} label="Projects" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
   const hint =
     projects.length > 1
-      ? html`<p class="muted">The fair share is the weight of a project among those that have tasks.</p>`
+      ? html`<p class="muted">Share compares a project's part of the running tasks with its fair share by weight.</p>`
       : html`<${OnlyOneProject} />`;
   return html`${paged(projects, table)}${hint}`;
 }
