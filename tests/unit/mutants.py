@@ -83,7 +83,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan/planner.py", "max(1, self._slots // jobs) - job_tasks.running", "10_000"),
     ("plan/planner.py", "self._rotate_projects(sorted(by_project)) if", "sorted(by_project) if"),
     ("plan/planner.py", "min(share, self._quota(name))", "share"),
-    ("apply/tasks.py", "if free[project] < place.stop - place.start:", "if False:"),
+    ("apply/tasks.py", "if free[project] < place.stop - place.start or", "if False or"),
     ("state/quota.py", "jobs_max < jobs + need.jobs", "jobs_max < jobs"),
     ("state/quota.py", "< usage.waiting + need.tasks", "< need.tasks"),
     ("apply/projects.py", "if live := state.usage_of(name).jobs:", "if False:"),

@@ -28,6 +28,7 @@ def idle_runner() -> Any:
         perform=lambda _: None,
         on_change=None,
         stuck="",
+        shares=SimpleNamespace(full_projects=[]),
     )
 
 

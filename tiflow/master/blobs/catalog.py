@@ -1,9 +1,9 @@
 """What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
 
 Each sweep sets the `Use` of every blob from the leases, the state and the archive. A blob is *needed* while a lease,
-a schedule or an unfinished job refers to it, or while it is a recent result of a job. Needed blobs count for the quota of
-their project. The other blobs of ended jobs give way to needed blobs of their own project; if their jobs have
-succeeded, they also give way on a full disk.
+a schedule or an unfinished job refers to it, or while it is a recent result of a job. Needed blobs count for the
+quota of their project. The other blobs of ended jobs give way to needed blobs of their own project; if they are
+spare, they also give way on a full disk.
 """
 
 from collections import Counter
