@@ -104,23 +104,23 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
         (["cancel", "--all", "--yes", "--project", ""], 2, "has an empty value"),
         (["cancel", "--all", "--yes", "--search", ""], 2, "is empty"),
         (["cancel", "--all", "--search", "new"], 2, "cannot ask without a terminal"),
-        (["cancel", "new-red", "--project", "blue"], 2, "needs --all"),
-        (["cancel", "new-red", ""], 2, "is not a job id"),
-        (["cancel", "new-red", "--dry-run"], 0, "would cancel job new-red"),
-        (["delete", "new-red", "--dry-run", "-q"], 5, "would not delete job new-red"),
+        (["cancel", "red:new-red", "--project", "blue"], 2, "needs --all"),
+        (["cancel", "red:new-red", ""], 2, "is not a job id"),
+        (["cancel", "red:new-red", "--dry-run"], 0, "would cancel job red:new-red"),
+        (["delete", "red:new-red", "--dry-run", "-q"], 5, "would not delete job red:new-red"),
         (["cancel", "--all", "--project", "rde", "--yes"], 3, "--project rde: not found"),
-        (["wait", "new-red", "--timeout", "nan"], 2, "nan is not a number of seconds"),
-        (["tasks", "new-red", "--start", "9" * 30], 2, "a number is too large"),
+        (["wait", "red:new-red", "--timeout", "nan"], 2, "nan is not a number of seconds"),
+        (["tasks", "red:new-red", "--start", "9" * 30], 2, "a number is too large"),
         (["cancel", "--all", "--project", "red", "--yes", "--dry-run"], 0, "would cancel 1 job with 1 task"),
         (["delete", "--all", "--yes", "--label", "archive=down"], 7, "archived jobs are missing"),
-        (["wait", "new-red", "old-red", "--timeout", "0"], 8, "job old-red is Canceled"),
+        (["wait", "red:new-red", "red:old-red", "--timeout", "0"], 8, "job red:old-red is Canceled"),
     ],
 )
 def test_commands_that_change_nothing(cluster: Cluster, args: list[str], code: int, message: str):
     done = cluster.cli("job", *args)
 
     assert (done.returncode, message in done.stdout + done.stderr) == (code, True), done
-    assert cluster.client().get("new-red").state == "Paused"
+    assert cluster.client().get("red:new-red").state == "Paused"
 
 
 def test_ids_come_from_stdin_and_an_error_does_not_stop_the_others(cluster: Cluster):
