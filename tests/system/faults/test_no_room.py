@@ -4,6 +4,7 @@ import hashlib
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -176,7 +177,8 @@ def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewC
     cluster = new_cluster(masters=1, executors=0, master_config=CONFIG)
     (client := cluster.client()).projects.set("default", data_max="1MiB")
     blobs = (Blob(hashlib.sha256(bytes(2 * MIB)).hexdigest(), 2 * MIB),)
-    client._masters.call(api.KeepBlobs("a" * 32, "default", blobs, only_lease=True))
+    with suppress(tiflow.ResourceExhausted):  # only a new leader grants it
+        client._masters.call(api.KeepBlobs("a" * 32, "default", blobs, only_lease=True))
 
     with pytest.raises(tiflow.ResourceExhausted, match="--data-max"):
         client._masters.call(api.KeepBlobs("a" * 32, "default", blobs))

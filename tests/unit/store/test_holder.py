@@ -3,6 +3,7 @@
 import asyncio
 import math
 import time
+from contextlib import nullcontext
 from hashlib import sha256
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -15,7 +16,8 @@ from msgspec.structs import replace
 from tests.support.replica import lone_replica
 from tests.unit.sched.support import Cluster
 from tiflow.config.master import MasterConfig
-from tiflow.errors import FailedPrecondition, NoSpace, Unavailable
+from tiflow.errors import FailedPrecondition, NoSpace, ResourceExhausted, Unavailable
+from tiflow.master.api.blobs import BlobService
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.replicator import BlobReplicator
@@ -65,10 +67,10 @@ class World:
                 raise Unavailable("lost")
         return orders
 
-    async def put(self, data: bytes) -> Key:
-        key = key_of(data)
-        await self.holder.expect_blobs(api.ExpectBlobs("m:1", "p", (key.blob,)))
-        await self.holder.write_blobs(api.WriteBlobs("m:1", "p", (Part(key.blob, 0, data),)))
+    async def put(self, data: bytes, project: str = "p") -> Key:
+        key = Key(project, key_of(data).blob)
+        await self.holder.expect_blobs(api.ExpectBlobs("m:1", project, (key.blob,)))
+        await self.holder.write_blobs(api.WriteBlobs("m:1", project, (Part(key.blob, 0, data),)))
         await self.holder._report()
         return key
 
@@ -135,6 +137,50 @@ async def test_a_blob_without_a_lease_stays_while_a_client_may_still_claim_it(
 @pytest.fixture
 def no_linger(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", 0)
+
+
+@pytest.mark.usefixtures("no_linger")
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_new_leader_keeps_a_result_until_its_executor_can_have_reported_it(tmp_path: Path, returns: bool):
+    cluster, world, sessions = Cluster(), World(tmp_path), {}
+    executor = cluster.register()
+    cluster.place(cluster.submit(), executor, 0, 1)
+    cluster.state.histories = (History("a"),)
+    config = MasterConfig(advertise_addr="m:1")
+    replica = lone_replica(cluster.machine, proposer=world.replica.proposer, config=config)
+    world.replicator = BlobReplicator(replica, sessions, world.archive)
+    world.replicator._settled_s = 0
+    result, garbage = await world.put(b"result", "default"), await world.put(b"of another project")
+
+    await world.collect()
+    assert (result in world.holder.store.blobs, garbage in world.holder.store.blobs) == (True, False)
+
+    if returns:
+        sessions[executor.uid] = Mock(machine="other")
+        world.replicator._note_returns(time.monotonic() - config.data.lease.seconds)
+    else:
+        cluster.crash(executor)
+    await world.collect()
+    assert result not in world.holder.store.blobs
+
+
+@pytest.mark.parametrize("is_leader_new", [False, True])
+async def test_released_blobs_are_leased_again_only_within_the_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool
+):
+    monkeypatch.setattr("tiflow.sched.state.quota.data_quota", lambda state, project: 10)
+    world = World(tmp_path)
+    context = Mock(state=world.replica.state, config=world.replica.config, leader=Mock(blobs=world.replicator))
+    service, catalog = BlobService(context, world.holder, Mock()), world.replicator.catalog
+    released = await world.put(b"released", "default")
+    await world.replicator.sweep()
+    catalog.lease("a" * 32, "default", [await world.put(b"the next", "default")], math.inf, 0)
+    world.replicator._settled_s = math.inf if is_leader_new else 0
+
+    with nullcontext() if is_leader_new else pytest.raises(ResourceExhausted):
+        await service.keep_blobs(api.KeepBlobs("b" * 32, "default", (released.blob,), only_lease=True), Mock())
+
+    assert catalog.needed_bytes["default"] == (16 if is_leader_new else 8)
 
 
 @pytest.mark.usefixtures("no_linger")

@@ -79,6 +79,7 @@ class _Batch(Struct):
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
     resumed_at: float = 0.0  #: the end of a wait for room, which restarts the time limit; infinite until then
+    has_time_limit: bool = True  #: see `end_time_limit`
 
     @property
     def timeout_s(self) -> float:
@@ -86,7 +87,7 @@ class _Batch(Struct):
 
     @property
     def timeout_at(self) -> float:
-        return max(self.since, self.resumed_at) + self.timeout_s
+        return max(self.since, self.resumed_at) + self.timeout_s if self.has_time_limit else math.inf
 
 
 class Agent:
@@ -377,6 +378,12 @@ class Agent:
             batch.next += 1
             self._free_slot(slot, batch)
         return actions + self._fill(now)
+
+    def end_time_limit(self, slot: int, number: int) -> None:
+        """Record that the only task of a batch has done its work, and that its durable result waits for room."""
+        batch = self._batch_in(slot, number)
+        if batch is not None and batch.placement.assignment.spec.has_durable_result:
+            batch.has_time_limit = False
 
     def replicated(self, placement_id: int, result: KeptResult | None, error: str = "") -> None:
         """Report a task after `Replicate`. Without a result, the task fails with `error`, or is released."""

@@ -46,7 +46,7 @@ def store_result(box: str, task: Task, result: Result | None) -> None:
         else:
             _move(layout.new_result(box, task.number, task.attempt), layout.result_path(data_dir, *task), 0)
     except OSError as error:
-        raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from None
+        raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
 
 
 def store_files(box: str, task: Task) -> None:

@@ -47,7 +47,7 @@ class DurableEnd(End, frozen=True):
 
 
 def is_out_of_room(error: OSError) -> bool:
-    """Whether `ResultWriter.write` has failed because a disk is full."""
+    """Whether `ResultWriter.write` or `persist.store_result` has failed because a disk is full."""
     return getattr(error.__cause__ or error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
 
 

@@ -100,6 +100,8 @@ class Enrollment:
                 pause_s = CHECK_S
             except (TiflowError, OSError) as error:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))
+                if isinstance(error, _NeedsToken):
+                    self._ask_for_token(str(error))
                 if not isinstance(error, Unavailable):  # after an outage, the next session may need the certificate
                     pause_s = min(2 * pause_s, RETRY_S_MAX)
 

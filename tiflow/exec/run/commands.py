@@ -13,7 +13,7 @@ from tiflow.exec.agent.actions import Action, Run
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
-from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
+from tiflow.exec.data.results import ResultTooLarge, ResultWriter
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
@@ -71,8 +71,8 @@ class StdoutResult:
             raise ResultTooLarge(
                 f"stdout must have at most {self._bytes_max} bytes (result-bytes-max), got {self._size}"
             )
-        if self._error is not None:
-            raise self._error
+        if self._error is not None:  # without its errno, because waiting for room would not bring the output back
+            raise OSError(f"the executor cannot keep the stdout of this task: {self._error.strerror}")
         self._check_text(b"", final=True)
         self._file.seek(0)
         self._file.write(_HEADER.pack(_BYTES if self._decoder is None else _TEXT, self._size))
@@ -167,27 +167,13 @@ class CommandDriver(ProgramDriver[CommandProcess]):
             if run.assignment.spec.outputs or command.has_left_files():
                 await self._outputs.collect(run, run.start, command.box, command.note)
             if not outcome.error and self._is_current(command):
-                outcome.result = await self._store_result(command)
+                writer = self._context.settings.result_writer(command.box.path)
+                outcome.result = await self._store_result(command, lambda: command.store(writer))
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
             command.note(f"tiflow: {error}")
             outcome.error = outcome.error or error
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
-
-    async def _store_result(self, command: CommandProcess) -> Result | None:
-        """A durable result waits for room until the task is stopped, because the command must not run again."""
-        run, has_waited = command.run, False
-        while True:
-            try:
-                return await command.store(self._context.settings.result_writer(command.box.path))
-            except OSError as error:
-                may_wait = run.assignment.spec.has_durable_result and self._agent.goes_on(run.slot, run.number)
-                if not (may_wait and is_out_of_room(error)):
-                    raise
-                if not has_waited:
-                    command.note(f"tiflow: waiting for room: {error}")
-                has_waited = True
-            await asyncio.sleep(NO_ROOM_PAUSE_S)
 
 
 def _explain(command: CommandProcess, outcome: Outcome) -> None:

@@ -12,7 +12,7 @@ from tiflow.exec.run.members import MemberProcess, Members
 from tiflow.exec.run.programs import Outcome, ProgramDriver
 from tiflow.exec.worker import member_protocol
 from tiflow.spec.failures import cut
-from tiflow.spec.model import ERROR_CHARS_MAX
+from tiflow.spec.model import ERROR_CHARS_MAX, Result
 
 
 class MemberDriver(ProgramDriver[MemberProcess]):
@@ -44,7 +44,9 @@ class MemberDriver(ProgramDriver[MemberProcess]):
             return
         run = member.run
         outcome = self._outcome(end, kill_reason)
-        last = self._persist_result(member, outcome)
+        last = await self._persist_result(member, outcome)
+        if not self._is_current(member):
+            return
         if member.end is None:
             member.note(f"tiflow: {last.error}")
             self._mark_shared(run)
@@ -64,12 +66,18 @@ class MemberDriver(ProgramDriver[MemberProcess]):
             self._log_failure(run, outcome.error)
         self._report(member, outcome, ended)
 
-    def _persist_result(self, member: MemberProcess, outcome: Outcome) -> member_protocol.End:
+    async def _persist_result(self, member: MemberProcess, outcome: Outcome) -> member_protocol.End:
         """Move the member's result out of its box. Return the end that it has reported, or a failure."""
         if member.end is None:
             return member_protocol.End(error=outcome.error or "the process exited without reporting a result")
+        result = member.end.result
+
+        async def store() -> Result | None:
+            persist.store_result(member.box.path, persist.task_of(member.run, member.run.start), result)
+            return result
+
         try:
-            persist.store_result(member.box.path, persist.task_of(member.run, member.run.start), member.end.result)
+            await self._store_result(member, store)
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             return member_protocol.End(error=self._describe_problem(member.run, problem))
         return member.end

@@ -190,6 +190,8 @@ class Members:
                     member.liveness.beat(timeout_s)
                 case member_protocol.Stuck(reason):
                     member.liveness.give_up(reason)
+                case member_protocol.NoRoom():
+                    self._context.agent.end_time_limit(member.run.slot, member.run.number)
                 case member_protocol.End():
                     member.end = note
                     if not member.stopping:  # otherwise its threads have the grace period

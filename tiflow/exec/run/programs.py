@@ -8,6 +8,7 @@ import itertools
 import os
 import signal
 from abc import abstractmethod
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ from tiflow.exec.agent.outbox import Used
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
 from tiflow.exec.data.logs import LastLine
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, is_out_of_room
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     StartCommand,
@@ -245,6 +247,23 @@ class ProgramDriver(Driver[P]):
         if end.exit_code and not error:
             error = self._describe_exit(end)
         return Outcome(error, end.exit_code, Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes))
+
+    async def _store_result(self, process: P, store: Callable[[], Awaitable[Result | None]]) -> Result | None:
+        """A durable result waits for room until the task is stopped, because the program must not run again."""
+        run, has_waited = process.run, False
+        while self._is_current(process):
+            try:
+                return await store()
+            except OSError as error:
+                may_wait = run.assignment.spec.has_durable_result and self._agent.goes_on(run.slot, run.number)
+                if not (may_wait and is_out_of_room(error)):
+                    raise
+                if not has_waited:
+                    self._agent.end_time_limit(run.slot, run.number)
+                    process.note(f"tiflow: waiting for room: {error}")
+                has_waited = True
+            await asyncio.sleep(NO_ROOM_PAUSE_S)
+        return None
 
     def _is_current(self, process: P) -> bool:
         """Return whether a process still has its slot. It loses the slot when everything is killed."""

@@ -81,6 +81,8 @@ class PythonDriver(Driver[WorkerProcess]):
             log.warning("worker_memory_damaged", job=run.assignment.job_id, error=str(error))
             self.signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
             return []
+        if worker.lacks_room:
+            agent.end_time_limit(slot, run.number)
         actions: list[Action] = []
         results: list[Result] = []
         run_us = cpu_us = memory_bytes = 0
@@ -107,7 +109,7 @@ class PythonDriver(Driver[WorkerProcess]):
             actions += agent.succeeded(
                 slot, run.number, results, run_us, now(), cpu_us=cpu_us, memory_bytes=memory_bytes
             )
-        if done and not worker.is_persisting:
+        if done and not (worker.is_persisting or worker.holds_back_end):
             self.workers.batch_ended(slot)
             actions += agent.batch_ended(slot, run.number, now())
         return actions

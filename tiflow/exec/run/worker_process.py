@@ -21,7 +21,7 @@ from tiflow.exec.agent.mask import Mask
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, persist
 from tiflow.exec.data.logs import LastLine
-from tiflow.exec.data.results import End
+from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.step_calls import StepCalls
@@ -55,6 +55,7 @@ class WorkerProcess:
         self.box = context.boxes.take(token)
         self._batch_fd = -1  #: see `salvage.record`
         self._persisting: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
+        self._next_try: asyncio.TimerHandle | None = None  #: set while an End waits for room for its result
         self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
         self._recent = context.recent_output
@@ -173,6 +174,16 @@ class WorkerProcess:
         return self.run is not None and self._words[worker.DONE] == self.run.number and not self._damaged
 
     @property
+    def holds_back_end(self) -> bool:
+        """Whether `ends` holds back a task because there is no room to move its durable result out of the box."""
+        return self._next_try is not None
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the task has returned, and its durable result has had to wait for room."""
+        return self.holds_back_end or (self.run is not None and self._words[worker.NO_ROOM] == self.run.number)
+
+    @property
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
         return bool(self._words[worker.RECYCLE])
@@ -232,12 +243,32 @@ class WorkerProcess:
         except worker.Damaged:
             self._damaged = True
             raise
+        if ends and is_durable and self._must_wait_for_room(self.run, ends[0]):
+            return []
         if ends and self._logged_index < self.run.start + self._ends + len(ends):
             self._flush_masks()
         self._read = filled
         self._ends += len(ends)
         explain, directory = self.box.explain, self.run.assignment.spec.directory
         return [replace(end, error=cut(explain(end.error, directory))) if end.error else end for end in ends]
+
+    def _must_wait_for_room(self, run: Run, end: End) -> bool:
+        """Try to move a durable result out of the box. If the disk is full, call `on_ends` again later."""
+        has_waited = self.holds_back_end
+        self._cancel_next_try()
+        try:
+            persist.store_result(self.box.path, persist.task_of(run, run.start), end.result)
+        except OSError as error:  # `ends` meets any other error again, and fails the task
+            if is_out_of_room(error):
+                self._next_try = asyncio.get_running_loop().call_later(NO_ROOM_PAUSE_S, self._on_ends, self)
+                if not has_waited:
+                    self.note(f"tiflow: waiting for room: {error}")
+        return self.holds_back_end
+
+    def _cancel_next_try(self) -> None:
+        if self._next_try is not None:
+            self._next_try.cancel()
+            self._next_try = None
 
     def _copy(self, number: int) -> int:
         """Copy available output to the log of the running task. Return the number of bytes."""
@@ -333,6 +364,7 @@ class WorkerProcess:
         self._step_calls.forget(self._call_id)
         loop.remove_reader(self.sock)
         self._sending.cancel()
+        self._cancel_next_try()
         self.sock.close()
         if self._batch_fd >= 0:
             os.close(self._batch_fd)

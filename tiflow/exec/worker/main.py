@@ -61,6 +61,7 @@ RECYCLE = 6  #: set by the worker before DONE: the process must be replaced
 PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvage` checks it
 START = 8  #: first task of the batch; set like PLACEMENT
 #: 9 to 11 are in streams.py
+NO_ROOM = 12  #: number of the last batch whose durable result has had to wait for room
 WORDS = 16
 ENDS_AT = WORDS * 8
 
@@ -434,16 +435,15 @@ class Worker:
     def _write_result(self, batch: Batch, index: int, value: bytes) -> Result:
         """A durable result waits for room, because its task must not run again. A stop of the task ends the wait."""
         task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
-        has_waited = False
         while True:
             try:
                 return self._result_writer.write(*task, value, is_durable=is_durable)
             except OSError as error:
                 if not (is_durable and is_out_of_room(error)):
                     raise
-                if not has_waited:
+                if self._words[NO_ROOM] != batch.number:
                     self._streams.write_error(f"tiflow: waiting for room: {error}\n")
-                has_waited = True
+                self._words[NO_ROOM] = batch.number
             time.sleep(NO_ROOM_PAUSE_S)
 
     def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:

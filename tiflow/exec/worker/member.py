@@ -152,6 +152,7 @@ class _Process:
                 if self._is_stopped or not (is_durable and is_out_of_room(error)):
                     return member_protocol.End(error=f"OSError: {error}")
                 if not has_waited:
+                    self._agent.tell(member_protocol.NoRoom())
                     print(f"tiflow: waiting for room: {error}", file=sys.stderr, flush=True)
                 has_waited = True
             await asyncio.sleep(NO_ROOM_PAUSE_S)

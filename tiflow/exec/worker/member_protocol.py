@@ -130,6 +130,10 @@ class Stuck(Message, frozen=True, tag="stuck"):
     reason: ErrorText
 
 
+class NoRoom(Message, frozen=True, tag="no_room"):
+    """The member has returned, and its durable result waits for room."""
+
+
 class End(Message, frozen=True, tag="end"):
     """The last message: the attempt succeeded with a `result`, failed with an `error`, or was `stopped`."""
 
@@ -154,7 +158,7 @@ class Answered(Message, frozen=True, tag="answer"):
 
 
 Question: TypeAlias = StartWorker | StopWorker | Get | Put | Keys | Deliver | Call
-Note: TypeAlias = Begin | Rows | Stop | Reported | Heartbeat | Stuck | End
+Note: TypeAlias = Begin | Rows | Stop | Reported | Heartbeat | Stuck | NoRoom | End
 Answer: TypeAlias = Response | bytes | list[str] | None
 
 _encode = msgpack.Encoder().encode

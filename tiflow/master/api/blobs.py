@@ -96,7 +96,8 @@ class BlobService:
             raise NotFound(f"project {project} not found; create it with `tiflow project set {project}`")
         if (known := catalog.leases.get(request.lease)) is not None and known.keys != keys:
             raise FailedPrecondition(f"lease = {request.lease}: has other data; draw a new one")
-        if known is None and not request.only_lease:
+        # a lease of the previous leader has passed its check; any other could revive released blobs without limit
+        if known is None and (replicator.knows_leases or not request.only_lease):
             try:
                 catalog.check_quota(state, project, keys)
             except ResourceExhausted:

@@ -85,7 +85,7 @@ class JoinService:
                 return
         raise Unauthenticated(
             f"the certificate of {principal.name} has expired, and that executor was away for longer than "
-            "executor-cert-ttl; join with a new token from `tiflow executor token`"
+            "executor-cert-ttl, or the cluster was rebuilt without it; it needs a new token"
         )
 
     def _check_not_reserved(self, name: str) -> None:

@@ -1,6 +1,7 @@
 """The work of the leader in one term: keeps needed blobs on two machines, and lets holders remove the others."""
 
 import asyncio
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -65,6 +66,8 @@ class BlobReplicator:
         self._began_s = monotonic()
         #: until then, clients may have leases that this leader does not know
         self._settled_s = monotonic() + config.lease.seconds
+        #: the executors of earlier leaders, by uid: until when they may have results that this leader does not know
+        self._returning = dict.fromkeys(replica.state.names.values(), math.inf)
         self._due_s = monotonic()  #: when the next sweep should begin
         self._has_references = True  #: whether the last sweep has found any
         self._unsafe: list[Key] = []  #: the blobs that lack copies and can be copied, the most important first
@@ -100,6 +103,11 @@ class BlobReplicator:
     def knows_holders(self) -> bool:
         """Whether all holders that are running have had the time to report to this leader."""
         return monotonic() > self._began_s + self._interval_s + START_S
+
+    @property
+    def knows_leases(self) -> bool:
+        """Whether all clients have had the time to take up their leases with this leader."""
+        return monotonic() > self._settled_s
 
     @property
     def awaits_executors(self) -> bool:
@@ -323,6 +331,7 @@ class BlobReplicator:
             ]:
                 catalog.forget_inventory(holder)
                 self._failures.pop(holder, None)
+            self._note_returns(began_s)
             knows_holders = self.knows_holders
             if catalog.entries or self._has_references or any(self.census.counts.values()):
                 await self._sweep(began_s)
@@ -330,8 +339,21 @@ class BlobReplicator:
                 self._unsafe_at_s = began_s
                 self.census.note_reports(are_leases_known=began_s > self._settled_s)
 
+    def _note_returns(self, now_s: float) -> None:
+        """An executor may hold back the report of a result whose lease has ended with the previous leader. It has as
+        long to send that report as a client has for its leases, but counted from the start of its session."""
+        for uid, until_s in list(self._returning.items()):
+            if until_s < now_s or not self._replica.state.on_executor.get(uid):
+                del self._returning[uid]
+            elif uid in self._sessions:
+                self._returning[uid] = min(until_s, now_s + self._config.lease.seconds)
+            else:
+                self._returning[uid] = math.inf
+
     async def _sweep(self, began_s: float) -> None:
-        catalog = self.catalog
+        catalog, state = self.catalog, self._replica.state
+        placements = (row for uid in self._returning for row in state.placements_on(uid))
+        awaited = {state.jobs[row.job_id].spec.project for row in placements if row.stop == 1}  # see `_note_returns`
         found = await find_references(self._replica, self._archive)
         self._has_references = bool(found.uses) or not found.has_archive
         may_remove = found.has_archive and began_s > self._settled_s
@@ -339,7 +361,7 @@ class BlobReplicator:
         unknown = Use.NONE if may_remove and not self._archive.has_lost_jobs else Use.RETRY
         async for key in in_slices(list(catalog.entries)):
             if key in catalog.entries:
-                self._update(key, found, unknown, began_s)
+                self._update(key, found, Use.RETRY if key.project in awaited else unknown, began_s)
         if may_remove:
             await self._limit_spare(found, began_s)
 

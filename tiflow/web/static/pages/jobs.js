@@ -1,6 +1,6 @@
 // Find a job, see which ones are stuck, and act on several.
 import { html } from "../vendor/preact.js";
-import { get, hasRole, useData } from "../api.js";
+import { caller, get, hasRole, useData } from "../api.js";
 import { Chips, Field, Pager, Select, unseen } from "../controls.js";
 import { absolute, capital, now, number, plural, sum } from "../format.js";
 import { Orders, merged, noSelection } from "../job/actions.js";
@@ -62,8 +62,9 @@ const ScheduleFilter = ({ name }) =>
 function Filters({ query, list }) {
   const projects = useData("projects").data?.projects.map((one) => [one.name]) ?? [];
   const isFiltered = ["q", "label", "project", "type", "since", "schedule"].some((name) => query[name]);
-  // the counts are of all jobs, so they do not apply to a filtered list
-  const count = (states) => (list && !isFiltered ? sum(states, (state) => list.counts[state]) : null);
+  // the counts are of all jobs, so they do not apply to a filtered list; those of projects lack the ended jobs
+  const hasCounts = list && !isFiltered && !caller.value?.projects.length;
+  const count = (states) => (hasCounts ? sum(states, (state) => list.counts[state]) : null);
   const chips = [
     ["", "All", count([...STATES.values()].flat())],
     ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),

@@ -165,8 +165,9 @@ export function NoExecutors({ masters }) {
   <//>`;
 }
 
-const NewestJobs = ({ jobs, total }) =>
-  html`<${Section} title="Newest jobs" aside=${html`<a href="#/jobs">All ${number(total)}</a>`}>
+// the ended jobs of a project are not counted, so a caller who is limited to projects gets no total
+const NewestJobs = ({ newest_jobs: jobs, jobs: counts, caller }) =>
+  html`<${Section} title="Newest jobs" aside=${html`<a href="#/jobs">All ${caller.projects.length ? "jobs" : number(sum(Object.values(counts)))}</a>`}>
     <${Table} label="Newest jobs" columns=${JOB_COLUMNS} rows=${jobs} id=${(job) => job.uid} />
   <//>`;
 
@@ -179,7 +180,7 @@ function Sections({ data }) {
       <${Section} title="Work" aside="Last 15 minutes"><${Work} ...${data} /><//>
       <${Section} title="Capacity"><${Capacity} ...${data} /><//>
     </div>
-    ${hasJobs && html`<${NewestJobs} jobs=${data.newest_jobs} total=${sum(Object.values(data.jobs))} />`}`;
+    ${hasJobs && html`<${NewestJobs} ...${data} />`}`;
 }
 
 export default function Overview() {
