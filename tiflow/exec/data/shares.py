@@ -22,6 +22,8 @@ from tiflow.exec.data import disk, layout
 SHARE = 4
 CHECK_S = 0.5
 SAVE_S = 60.0
+#: The files are read again when the free space has changed by this part, or after SAVE_S. Many disks are always low.
+CHANGE_MIN = 1 / 16
 PAUSE_FACTOR = 4  #: a check is followed by a pause of this many times its duration
 
 
@@ -35,6 +37,7 @@ class DiskShares:
         self._projects: dict[int, str] = {}  #: the same for all jobs with files; only the thread of a check uses it
         self._saved: dict[int, str] = {}
         self._save_at_s = 0.0
+        self._free_bytes = 0  #: when `full_projects` was determined
 
     def note(self, assignments: Iterable[Assignment]) -> None:
         for assignment in assignments:
@@ -56,9 +59,12 @@ class DiskShares:
     def _check(self, recent: dict[int, str]) -> list[str]:
         self._projects |= recent
         usage = shutil.disk_usage(self._data_dir)
-        limit_bytes = SHARE * max(0, usage.free - self._reserve_bytes)
+        free_bytes, is_due = max(0, usage.free - self._reserve_bytes), time.monotonic() >= self._save_at_s
+        if not is_due and abs(free_bytes - self._free_bytes) < CHANGE_MIN * free_bytes:
+            return self.full_projects
+        self._free_bytes, limit_bytes = free_bytes, SHARE * free_bytes
         is_low = usage.used > limit_bytes
-        if is_low or time.monotonic() >= self._save_at_s:
+        if is_low or is_due:
             self._save()
         if not is_low:  # no project can be full, so the files need not be read
             return []

@@ -3,6 +3,7 @@
 `args` are the arguments of cloudpickle's function that makes the empty class, and `state` is (attributes, {}).
 """
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum
@@ -16,6 +17,7 @@ from tiflow.spec.python.reducers import MAIN_NAMES
 State: TypeAlias = tuple[dict[str, Any], dict[str, Any]]
 
 _ID = -2  #: position in `args` of cloudpickle's id of the class
+_PICKLED_ID = re.compile(rb"\x8c\x20([0-9a-f]{32})")  #: SHORT_BINUNICODE, the length, and a UUID
 _BODY = 3  #: position of the initial attributes, or of the members of an enum
 _CACHES = ("__slotnames__", "__msgspec_cache__")  #: attributes that pickle and msgspec add at the first use
 _OF_EACH_MEMBER = frozenset({"_value_", "_name_", "__objclass__", "_sort_order_", "_inverted_"})
@@ -62,9 +64,8 @@ def find(args: tuple[Any, ...]) -> type | None:
 
 def without_ids(pickled: bytes) -> bytes:
     """Return a pickle of this process without the ids of its classes, which are random, for a comparison."""
-    for id in list(_by_id):
-        pickled = pickled.replace(id.encode(), b"")
-    return pickled
+    # other threads may add classes meanwhile, so `_by_id` cannot be iterated
+    return _PICKLED_ID.sub(lambda found: b"" if found[1].decode() in _by_id else found[0], pickled)
 
 
 def rebuild(make: Callable[..., type], args: tuple[Any, ...]) -> type:

@@ -1,0 +1,26 @@
+"""Pickles can be compared without the random ids of their classes."""
+
+from weakref import WeakValueDictionary
+
+from tiflow.client.durable.data import dump
+from tiflow.spec.python import classes
+
+
+class Changing(WeakValueDictionary[str, type]):
+    """Stands for a registry to which another thread adds classes."""
+
+    def __iter__(self):
+        raise RuntimeError("dictionary changed size during iteration")
+
+
+def pickled(text: str) -> bytes:
+    class Local:
+        pass
+
+    return classes.without_ids(dump((Local, text))[0])
+
+
+def test_only_the_ids_are_removed_while_other_threads_add_classes(monkeypatch):
+    monkeypatch.setattr(classes, "_by_id", Changing())
+
+    assert pickled("a" * 32) == pickled("a" * 32) != pickled("b" * 32)
