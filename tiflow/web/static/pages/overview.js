@@ -165,11 +165,13 @@ export function NoExecutors({ masters }) {
   <//>`;
 }
 
-// the ended jobs of a project are not counted, so a caller who is limited to projects gets no total
-const NewestJobs = ({ newest_jobs: jobs, jobs: counts, caller }) =>
-  html`<${Section} title="Newest jobs" aside=${html`<a href="#/jobs">All ${caller.projects.length ? "jobs" : number(sum(Object.values(counts)))}</a>`}>
-    <${Table} label="Newest jobs" columns=${JOB_COLUMNS} rows=${jobs} id=${(job) => job.uid} />
+function NewestJobs({ newest_jobs, jobs, caller }) {
+  // the counts of projects lack the ended jobs
+  const total = caller.projects.length ? "jobs" : number(sum(Object.values(jobs)));
+  return html`<${Section} title="Newest jobs" aside=${html`<a href="#/jobs">All ${total}</a>`}>
+    <${Table} label="Newest jobs" columns=${JOB_COLUMNS} rows=${newest_jobs} id=${(job) => job.uid} />
   <//>`;
+}
 
 function Sections({ data }) {
   const hasJobs = data.newest_jobs.length > 0;
