@@ -229,13 +229,13 @@ def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their
 def test_a_result_that_is_missing_in_the_shared_store_is_computed_again(new_cluster: NewCluster, tmp_path: Path):
     config = {"results": {"store": f"file://{tmp_path}/store"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config)
-    job = cluster.client().run_python("marks:big", [2_560], path=WORK)
+    job = cluster.client().run_python("marks:big", [25_600], path=WORK)  # too large for the log
     job.wait(timeout_s=LONG_S)
     shutil.rmtree(tmp_path / "store")
 
     (result,) = job.results(rerun_lost=True)
 
-    assert (len(result.value), result.attempt) == (2_560, 2)
+    assert (len(result.value), result.attempt) == (25_600, 2)
 
 
 def test_results_are_deleted_with_their_job_even_on_executors_that_were_down(new_cluster: NewCluster):

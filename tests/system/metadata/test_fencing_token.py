@@ -11,6 +11,7 @@ from tests.system.metadata.conftest import create_database
 from tiflow.meta.tables import open_engine
 
 PAGE = Path(__file__).parents[3] / "docs/life-cycle.md"
+FIRST_FENCE = 1 << 52  #: real tokens are this large
 
 
 @pytest.mark.mysql
@@ -21,7 +22,7 @@ def test_a_write_of_an_older_attempt_is_refused(mysql: Server):
 
     def run(statement: sa.TextClause, attempt: int, **values: int) -> int:
         with engine.begin() as connection:
-            task = {"uid": 7, "index": 3, "attempt": attempt} | values
+            task = {"key": "k", "index": 3, "fence": FIRST_FENCE + attempt} | values
             return connection.execute(statement, task).rowcount
 
     run(table, 0)
@@ -34,5 +35,5 @@ def test_a_write_of_an_older_attempt_is_refused(mysql: Server):
     assert run(write, 2, total=20) == run(write, 2, total=20) == 1
 
     with engine.begin() as connection:
-        assert list(connection.execute(sa.text("SELECT * FROM totals"))) == [(7, 3, 2, 20)]
+        assert list(connection.execute(sa.text("SELECT * FROM totals"))) == [("k", 3, FIRST_FENCE + 2, 20)]
     engine.dispose()

@@ -66,7 +66,8 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     with tiflow.Client(cluster.master_addrs, token=token, ca_path=cluster.tls.ca_path) as viewer:
         diagnosis = diagnose(viewer, everything)
         assert "masters/m1: needs the role admin" in diagnosis.missing
-        assert token[-20:] not in "".join(unpack(bundle).values())
+        secret = token.split("_")[2]  # the token ends with the fingerprint of the CA, which is public
+        assert secret not in "".join(unpack(bundle).values())
     with tiflow.Client(cluster.master_addrs, token=token[:-4] + "zzzz", ca_path=cluster.tls.ca_path) as stranger:
         assert {status for _, status in found(stranger.diagnose(), "credentials")} == {"fail"}
 

@@ -117,7 +117,7 @@ def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: C
     token = admin.tokens.create("mallory", "submitter")
     with cluster.client(token=token) as mallory:
         mallory.run_command(["true"], id="original", **ONCE).wait()
-        mallory._masters.call(api.CloneJob("original", "copy", "token of copy", time.time_ns() // 1_000_000))
+        mallory._masters.call(api.CloneJob("payroll:original", "copy", "token of copy", time.time_ns() // 1_000_000))
         admin.tokens.revoke(mallory.whoami().proof_id)
 
         def is_named() -> bool:
@@ -126,7 +126,8 @@ def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: C
             return "GetCaller" in [line.method for line in admin.audit.read(by="mallory", refused=True)]
 
         eventually(is_named)
-    assert ("CloneJob", "copy from original") in [(one.method, one.object) for one in admin.audit.read(by="mallory")]
+    calls = [(one.method, one.object) for one in admin.audit.read(by="mallory")]
+    assert ("CloneJob", "payroll:copy from payroll:original") in calls
 
 
 def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
