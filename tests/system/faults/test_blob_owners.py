@@ -11,7 +11,7 @@ from tests.support import stores
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.test_blob_faults import CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = pytest.mark.usefixtures("small_code")
 
 NewCluster = Callable[..., Cluster]
 

@@ -15,7 +15,7 @@ from tests.support.volumes import MIB, PowerCut, small_disks
 from tests.support.work import single
 from tiflow.errors import NotFound
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = pytest.mark.usefixtures("small_code")
 
 NewCluster = Callable[..., Cluster]
 LONG_S = 60 * SLOWDOWN
@@ -100,7 +100,7 @@ def test_results_survive_a_power_cut_and_then_their_executor(
         assert json.load(response)["value"] == "x" * 700_000
 
     def has_largest() -> bool:
-        return any(path.stat().st_size > 700_000 for path in blobs_of(cluster, "m1"))
+        return any(700_000 < path.stat().st_size < 700_100 for path in blobs_of(cluster, "m1"))
 
     assert has_largest()
     jobs[700_000].delete()

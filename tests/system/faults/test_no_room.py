@@ -17,7 +17,7 @@ from tiflow.client.durable.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
 
-pytestmark = pytest.mark.tier(2)
+pytestmark = pytest.mark.usefixtures("small_code")
 NewCluster = Callable[..., Cluster]
 
 

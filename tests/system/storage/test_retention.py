@@ -99,6 +99,8 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     cluster.kill("e1", SIGTERM)
     cluster.add_executor("e2")
     assert [result.value for result in large.results()] == [bytes(9_000)], "it has survived its executor"
+    cluster.wait_executors(1)
+    eventually(lambda: client.get("waiting").waiting == before["pages"][0][0].waiting)
     before = everything(cluster, client)
     archive(cluster, client, 1)
     assert everything(cluster, client) == before
