@@ -4,14 +4,12 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
 from itertools import count
 from random import Random
 
 import pytest
 from msgspec import msgpack
 
-from tests.sim.durable import disasters
 from tests.sim.durable.faults import Faults
 from tests.sim.durable.planted import PLANTS
 from tests.sim.durable.programs import STRAYS
@@ -102,14 +100,8 @@ def test_the_format_has_room_for_what_processes_send():
     assert model.ERROR_CHARS_MAX <= steps.ERROR_CHARS_MAX
 
 
-def planted_bugs() -> Iterator[object]:
-    for name, plant in PLANTS.items():
-        needs_disasters = plant.changes.keys() & disasters.RATES.keys()
-        if plant.seeds:
-            yield pytest.param(name, marks=[pytest.mark.tier(2)] if needs_disasters else [])
-
-
-@pytest.mark.parametrize("name", list(planted_bugs()))
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("name", [name for name, plant in PLANTS.items() if plant.seeds])
 def test_a_planted_bug_is_found(name):
     """A change of the code can make seeds useless; this finds new ones:
     `python -m tests.sim.durable --planted NAME --base 0 --steps 400`."""

@@ -23,6 +23,12 @@ def _quiet():
     structlog.reset_defaults()
 
 
+def test_two_schedules_violate_no_invariant():
+    """A short version of the next test for the first tier."""
+    assert (run(0) + run(1))["archive changes"]
+
+
+@pytest.mark.tier(2)
 def test_schedules_make_progress_and_violate_no_invariant():
     counts = sum(map(run, (*range(7), 49)), Counter())  # in the last schedule, jobs expire with a database
 
@@ -32,6 +38,7 @@ def test_schedules_make_progress_and_violate_no_invariant():
         assert counts[what], counts
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
     """A change of the code can make seeds useless; this finds new ones:

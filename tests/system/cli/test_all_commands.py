@@ -14,7 +14,6 @@ from tests.support.cluster import Cluster
 from tests.support.commands import prepared
 
 
-@pytest.mark.tier(1)
 def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
     cluster: Cluster = new_cluster(commands.new_cluster(tmp_path, tls=True))
     monkeypatch.chdir(cluster.directory)

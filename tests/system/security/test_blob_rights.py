@@ -19,8 +19,6 @@ from tiflow.security.tls import open_channel
 from tiflow.spec.blobs import Part, Route
 from tiflow.spec.model import Blob
 
-pytestmark = pytest.mark.tier(1)
-
 
 @pytest.fixture(scope="module")
 def callers() -> Iterator[Callers]:

@@ -26,8 +26,6 @@ from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
 from tiflow.security.tls import Tls, open_channel
 from tiflow.spec.job_file import parse_job
 
-pytestmark = pytest.mark.tier(1)
-
 METHODS = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name
 READING = {"Identify", "FetchResult", "FetchStored", "ListFiles", "Logs", "Output"}
 REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED")

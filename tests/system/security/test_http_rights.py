@@ -23,8 +23,6 @@ from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import new_token
 
-pytestmark = pytest.mark.tier(1)
-
 #: Each master writes the routes that it really serves. One of them has no row.
 PATCH = """
 import json, pathlib, starlette.routing, tiflow.master.server.servers as servers

@@ -393,4 +393,4 @@ TestMachine.settings = settings(
 
 def test_a_sample_of_random_commands():
     """A short version of `TestMachine` for the first tier."""
-    run_state_machine_as_test(MachineTest, settings=settings(TestMachine.settings, max_examples=40))
+    run_state_machine_as_test(MachineTest, settings=settings(TestMachine.settings, max_examples=15))
