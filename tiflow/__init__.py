@@ -126,16 +126,16 @@ _WITHOUT_CLIENT = {
     "Limits": "tiflow.spec.model",
     "PlacementPolicy": "tiflow.spec.model",
     "RetryPolicy": "tiflow.spec.model",
-    "Task": "tiflow.client.task",
+    "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",
-    "task": "tiflow.client.task",
-    **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.client.waiting"),
-    **dict.fromkeys(("Job", "job", "sleep", "wait_for_signal"), "tiflow.client.durable.job"),
-    **dict.fromkeys(("CurrentStep", "current_step"), "tiflow.client.durable.perform"),
+    "task": "tiflow.sdk.task",
+    **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.sdk.waiting"),
+    **dict.fromkeys(("Job", "job", "sleep", "wait_for_signal"), "tiflow.sdk.workflow"),
+    **dict.fromkeys(("CurrentStep", "current_step"), "tiflow.replay.perform"),
     **dict.fromkeys(("TaskFailed", "TiflowError"), "tiflow.errors"),
     **dict.fromkeys(("FailedPrecondition", "InvalidArgument", "NotFound"), "tiflow.errors"),
     **dict.fromkeys(("OutcomeUnknown", "ResourceExhausted", "Unavailable"), "tiflow.errors"),
-    "JobInfo": "tiflow.spec.views",
+    "JobInfo": "tiflow.views.records",
 }
 
 

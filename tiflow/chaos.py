@@ -26,7 +26,7 @@ from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnkno
 from tiflow.job_types.fake.judge import Miscounted, behind
 from tiflow.job_types.fake.source import Source, SourceServer
 from tiflow.spec.model import TYPE_LABEL
-from tiflow.spec.views import JobInfo
+from tiflow.views.records import JobInfo
 
 READY_S = 600.0  #: how long to wait for the cluster when the program starts
 POLL_S = 0.2

@@ -20,8 +20,8 @@ from weakref import WeakKeyDictionary
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
+from tiflow.client.calls.pool import PoolExecutor
 from tiflow.client.connection import Cluster, current
-from tiflow.client.pool import PoolExecutor
 from tiflow.client.submission import usable_slots
 
 

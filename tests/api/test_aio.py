@@ -17,7 +17,7 @@ import tiflow.aio
 from tests.api.conftest import TENANT
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.aio.cancel import Channel, Scope
-from tiflow.client.progress_bar import ProgressBar
+from tiflow.client.display.progress_bar import ProgressBar
 
 ONCE = tiflow.RetryPolicy(attempts=1)
 ENDLESS = ["sh", "-c", "echo started; exec sleep 1000"]

@@ -26,11 +26,11 @@ import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import pooled
 from tests.support.work.pooled import notes, square
-from tiflow.client.pool import FETCH_AHEAD, BrokenPool, PoolExecutor, TaskFailed
+from tiflow.client.calls.pool import FETCH_AHEAD, BrokenPool, PoolExecutor, TaskFailed
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
+from tiflow.python import calls
 from tiflow.rpc import api
 from tiflow.spec.model import RetryPolicy
-from tiflow.spec.python import calls
 
 LONG_S = 30 * SLOWDOWN  #: time limit for each future
 

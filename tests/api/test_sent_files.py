@@ -143,7 +143,7 @@ def inner(_):
     return os.path.getsize("large"), open("made").read()
 
 def outer(addresses):
-    from tiflow.client.working_dir import list_files
+    from tiflow.client.shipping.working_dir import list_files
 
     with open("made", "w") as file:
         file.write("by the task")

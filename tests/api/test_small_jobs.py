@@ -8,7 +8,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
-from tiflow.client import pool_job
+from tiflow.client.calls import pool_job
 
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """

@@ -40,7 +40,7 @@ from tiflow.security import certificates
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import Principal
 from tiflow.security.tls import Tls, open_channel
-from tiflow.spec.views import ExecutorInfo, MasterInfo
+from tiflow.views.records import ExecutorInfo, MasterInfo
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SLOWDOWN = float(os.environ.get("TIFLOW_TEST_SLOWDOWN", "2"))

@@ -16,8 +16,8 @@ from tiflow.errors import TiflowError
 from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
-from tiflow.spec import attempts, diagnosis, overview, step_views, views
-from tiflow.spec.events import ClusterEvent
+from tiflow.views import attempts, diagnosis, overview, records, steps
+from tiflow.views.events import ClusterEvent
 
 FILES = {
     "job.toml": 'argv = ["sh", "-c", "echo hello | tee out"]\ncount = 2\nresult = "stdout"\noutputs = ["out"]',
@@ -40,7 +40,7 @@ def _keys(**types: Any) -> Any:
     return TypedDict("Keys", types)  # type: ignore[operator]
 
 
-_Job, _Schedule, _Executor = views.JobInfo, views.ScheduleInfo, views.ExecutorInfo
+_Job, _Schedule, _Executor = records.JobInfo, records.ScheduleInfo, records.ExecutorInfo
 _NewToken = _keys(id=str, token=str)
 LINES = (
     Line("version", _keys(tiflow=str, python=str)),
@@ -55,49 +55,49 @@ LINES = (
     Line("job list --state finished,failed --sort took", list[_Job]),
     Line("job get bad", _Job),
     Line("job get good --spec", JobDescription),
-    Line("job tasks bad --state failed", list[views.TaskInfo]),
+    Line("job tasks bad --state failed", list[records.TaskInfo]),
     Line("job attempts bad --task 0", attempts.TaskAttempts),
     Line("job errors bad", attempts.JobErrors),
     Line("job timeline good", attempts.Timeline),
-    Line("job explain stuck", list[views.Explanation]),
-    Line("job events good", list[views.JobEvent]),
-    Line("job story good", views.JobStory),
+    Line("job explain stuck", list[records.Explanation]),
+    Line("job events good", list[records.JobEvent]),
+    Line("job story good", records.JobStory),
     Line("job results good", Result, is_stream=True),
     Line("job logs good --all", LogRecord, is_stream=True),
     Line("job files good", list[TaskFile]),
     Line("job pause stuck", _Job),
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),
-    Line("job ask long workers", views.MemberReply),
-    Line("job checkpoints long", list[views.CheckpointInfo]),
-    Line("job update long long.toml", views.JobChange),
+    Line("job ask long workers", records.MemberReply),
+    Line("job checkpoints long", list[records.CheckpointInfo]),
+    Line("job update long long.toml", records.JobChange),
     Line("job restart long", _Job),
-    Line("deploy asking.py", list[views.Deployment]),
+    Line("deploy asking.py", list[records.Deployment]),
     Line("job start ask answer --id asked", SubmittedJob),
     Line("job signal asked answer 42", SentSignal),
-    Line("job steps asked", step_views.JobSteps),
+    Line("job steps asked", steps.JobSteps),
     Line("status", overview.ClusterOverview),
     Line("top --once", Snapshot),
     Line("events --tail 20", list[ClusterEvent]),
     Line("ui --no-browser", overview.Dashboard),
     Line("job cancel --all --search stuck --dry-run", list[_Job]),
     Line("job cancel stuck long", list[_Job]),
-    Line("job delete copy", views.DeletedJob),
+    Line("job delete copy", records.DeletedJob),
     Line("schedule create nightly --cron @daily --file job.toml", _Schedule),
     Line("schedule update nightly --keep 3", _Schedule),
     Line("schedule trigger nightly", StartedRun),
     Line("schedule list", list[_Schedule]),
     Line("schedule get nightly", _Schedule),
     Line("schedule next nightly", list[int]),
-    Line("schedule runs nightly", list[views.RunInfo]),
+    Line("schedule runs nightly", list[records.RunInfo]),
     Line("schedule pause nightly", _Schedule),
     Line("schedule resume nightly", _Schedule),
     Line("schedule delete nightly", Deleted),
-    Line("project set research --slots 4", views.ProjectInfo),
-    Line("project list", list[views.ProjectInfo]),
-    Line("project get research default", list[views.ProjectInfo]),
-    Line("secret put research/db", views.SecretInfo, stdin="word"),
-    Line("secret list", list[views.SecretInfo]),
+    Line("project set research --slots 4", records.ProjectInfo),
+    Line("project list", list[records.ProjectInfo]),
+    Line("project get research default", list[records.ProjectInfo]),
+    Line("secret put research/db", records.SecretInfo, stdin="word"),
+    Line("secret list", list[records.SecretInfo]),
     Line("secret rotate-key", _keys(key=str)),
     Line("secret delete research/db", Deleted),
     Line("project delete research", Deleted),
@@ -121,7 +121,7 @@ LINES = (
     Line("cluster status", overview.ClusterHealth),
     Line("cluster finalize-upgrade", _keys(format=int)),
     Line("cluster close-joining", _keys(joining=str)),
-    Line("cluster hold 20s", views.HoldInfo),
+    Line("cluster hold 20s", records.HoldInfo),
     Line("raft transfer", _keys(leader=str)),
     Line("config set-context other --master-addrs 127.0.0.1:1", ContextInfo),
     Line("config use-context other", ContextInfo),

@@ -7,7 +7,7 @@ from typing import Any, Self
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.job_types.fake.judge import behind
 from tiflow.job_types.fake.source import Source, SourceServer
-from tiflow.spec.views import MemberInfo
+from tiflow.views.records import MemberInfo
 
 WORKERS = 4
 EXACT_S = 60.0

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
-from tiflow.client.durable import submission
+from tiflow.client.workflows import submission
 
 
 @pytest.fixture(scope="module")

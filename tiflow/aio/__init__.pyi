@@ -5,9 +5,8 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from typing import Any, Self, Unpack
 
 from tiflow.aio.pool import Pool, T
-from tiflow.client.audit import AuditLines
+from tiflow.client.admin.audit import AuditLines
 from tiflow.client.files import FileList, TaskFile
-from tiflow.client.handles import Handle
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.options import (
@@ -17,19 +16,19 @@ from tiflow.client.options import (
     TaskOptions,
 )
 from tiflow.client.results import Result
+from tiflow.client.shipping.refs import Handle
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
-from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
-from tiflow.spec.diagnosis import Diagnosis
-from tiflow.spec.events import ClusterEvent
 from tiflow.spec.model import (
     JobSpec,
 )
-from tiflow.spec.overview import ClusterOverview, Dashboard
-from tiflow.spec.step_views import JobSteps
-from tiflow.spec.views import (
+from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.views.diagnosis import Diagnosis
+from tiflow.views.events import ClusterEvent
+from tiflow.views.overview import ClusterOverview, Dashboard
+from tiflow.views.records import (
     Checkpoint,
     ClusterInfo,
     Deployment,
@@ -48,6 +47,7 @@ from tiflow.spec.views import (
     SecretInfo,
     TaskInfo,
 )
+from tiflow.views.steps import JobSteps
 
 __all__ = ["Audit", "Checkpoints", "Client", "JobHandle", "Pool", "Projects", "Schedules", "Secrets", "Tokens"]
 

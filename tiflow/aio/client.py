@@ -11,11 +11,12 @@ from typing import Any, ClassVar, Self
 from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
-from tiflow.client import audit, checkpoints, client, handle, projects, schedules, secrets, tokens
+from tiflow.client import checkpoints, client, handle, schedules
+from tiflow.client.admin import audit, projects, secrets, tokens
+from tiflow.client.calls.pool import PoolExecutor
 from tiflow.client.options import check_type
-from tiflow.client.pool import PoolExecutor
 from tiflow.errors import OutcomeUnknown
-from tiflow.spec.python import reducers
+from tiflow.python import reducers
 
 
 def _derive(method: Callable[..., Any]) -> Any:

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from tiflow.aio.threads import Threads
-from tiflow.client.pool import PoolExecutor
+from tiflow.client.calls.pool import PoolExecutor
 
 T = TypeVar("T")
 

@@ -14,10 +14,10 @@ from tiflow.cli.output import echo, print_data, print_fields, span, when
 from tiflow.cli.paths import OutputPath
 from tiflow.cli.raft import print_masters
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.spec.health import diagnose
+from tiflow.views.health import diagnose
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import ClusterInfo, HoldInfo
+    from tiflow.views.records import ClusterInfo, HoldInfo
 
 ELECTION_S = 2.0  #: how long `status` waits if no master is the leader
 
@@ -43,7 +43,7 @@ def status() -> int:
     \b
     Example: tiflow cluster status --master-addrs ip0:10240
     """
-    from tiflow.spec.overview import ClusterHealth
+    from tiflow.views.overview import ClusterHealth
 
     info = _ask_status()
     trouble = diagnose(info.masters) or ("the leader does not answer; retry" if info.jobs is None else "")
@@ -56,7 +56,7 @@ def status() -> int:
 
 
 def _ask_status() -> "ClusterInfo":
-    from tiflow.spec.views import ClusterInfo
+    from tiflow.views.records import ClusterInfo
 
     client = connect()
     masters = client.raft_status()
@@ -155,7 +155,7 @@ def hold(duration: str, new_masters: tuple[str, ...]) -> int:
 
 
 def _hold_fields(info: "HoldInfo") -> list[tuple[str, str]]:
-    from tiflow.spec.alerts import describe_hold
+    from tiflow.views.alerts import describe_hold
 
     names = ", ".join(info.unconfirmed)
     return [
@@ -191,8 +191,8 @@ def _show(info: "ClusterInfo") -> None:
 
 
 def _upgrade(info: "ClusterInfo") -> str:
-    from tiflow.spec.alerts import describe_upgrade
-    from tiflow.spec.upgrade import obstacles
+    from tiflow.views.alerts import describe_upgrade
+    from tiflow.views.upgrade import obstacles
 
     if (upgrade := info.upgrade) is None:
         return ""

@@ -20,7 +20,7 @@ from tiflow.cli.schedule_output import next_run
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import Deployment
+    from tiflow.views.records import Deployment
 
 
 @command()
@@ -62,8 +62,8 @@ def _outcome(one: "Deployment") -> str:
 
 def _jobs_in(file: str) -> list[Any]:
     """Return the jobs that a file defines. Those that it only imports are left out."""
-    from tiflow.client.durable.job import as_job
-    from tiflow.client.durable.specs import name_of
+    from tiflow.replay.specs import name_of
+    from tiflow.sdk.workflow import as_job
 
     module, found = _import(file), dict[str, Any]()
     for value in list(vars(module).values()):
@@ -77,8 +77,8 @@ def _jobs_in(file: str) -> list[Any]:
 
 def _import(file: str) -> ModuleType:
     """Import a file under the name by which workers will import it."""
+    from tiflow.python import running
     from tiflow.spec.failures import describe
-    from tiflow.spec.python import running
 
     path = Path(file).resolve()
     if not path.is_file() or path.suffix != ".py":

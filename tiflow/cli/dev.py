@@ -36,7 +36,7 @@ from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import MasterInfo
+    from tiflow.views.records import MasterInfo
 
 READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy machine that emulates its CPU
 STOP_S_MAX = 15.0
@@ -205,7 +205,7 @@ class Cluster:
 
     @property
     def login_url(self) -> str:
-        from tiflow.client.dashboard import login_url
+        from tiflow.client.admin.dashboard import login_url
 
         return login_url(self.dashboard, self.token)
 

@@ -15,7 +15,7 @@ from tiflow.cli.paths import OutputPath
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
-    from tiflow.spec.diagnosis import Diagnosis, Finding
+    from tiflow.views.diagnosis import Diagnosis, Finding
 
 WIDTH = 100
 WHERE_CHARS_MAX = 16

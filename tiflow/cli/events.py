@@ -13,7 +13,7 @@ from tiflow.cli.options import given
 from tiflow.cli.output import end_with_reader, is_wide, note, print_data, print_record, when
 
 if TYPE_CHECKING:
-    from tiflow.spec.events import ClusterEvent
+    from tiflow.views.events import ClusterEvent
 
 _LEVELS = {
     **dict.fromkeys(("failed", "lost", "blocked", "disconnected"), "critical"),

@@ -20,7 +20,7 @@ from tiflow.errors import NotFound, TiflowError
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.views import Ended, ExecutorInfo, JobInfo
+    from tiflow.views.records import Ended, ExecutorInfo, JobInfo
 
 POLL_S = 0.2
 SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results on drained executors
@@ -49,8 +49,8 @@ def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, w
       tiflow executor drain --label zone=eu --dry-run
     """
     from tiflow.base.values import parse_duration_ms
-    from tiflow.spec.executors import by_name, find
     from tiflow.spec.model import TIMEOUT_MS_MAX
+    from tiflow.views.executors import by_name, find
 
     deadline_s = None
     if deadline is not None:
@@ -91,7 +91,7 @@ def undrain(names: Sequence[str], labels: tuple[str, ...], dry_run: bool) -> int
       tiflow executor undrain e7 e8
       tiflow executor undrain --label zone=eu
     """
-    from tiflow.spec.executors import by_name, find
+    from tiflow.views.executors import by_name, find
 
     def show(info: "ExecutorInfo") -> None:
         would = "would be undrained; it " if info.drain else "would not change; it "
@@ -104,7 +104,7 @@ def undrain(names: Sequence[str], labels: tuple[str, ...], dry_run: bool) -> int
 
 def _select(names: Sequence[str], labels: tuple[str, ...], *, with_gone: bool) -> Sequence[str]:
     """Return the names, or those of the executors with the labels; `with_gone` also of drained ones that are gone."""
-    from tiflow.spec.executors import by_name, matches
+    from tiflow.views.executors import by_name, matches
 
     if bool(names) == bool(labels):
         raise click.UsageError("give either names of executors, or --label", click.get_current_context())
@@ -122,7 +122,7 @@ def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, Ex
     has neither."""
     from msgspec.structs import replace
 
-    from tiflow.spec.executors import by_name
+    from tiflow.views.executors import by_name
 
     if running := sum(one.running for one in drained.values()):
         note(f"waiting for running tasks: {running}; Ctrl-C ends the wait, but not the drain")

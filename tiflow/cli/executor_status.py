@@ -15,8 +15,8 @@ from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, pri
 from tiflow.cli.several import for_each, for_each_titled
 
 if TYPE_CHECKING:
-    from tiflow.spec.attempts import PlacedTask
-    from tiflow.spec.views import ExecutorInfo
+    from tiflow.views.attempts import PlacedTask
+    from tiflow.views.records import ExecutorInfo
 
 WIDTH, LABEL_CHARS_MIN = 100, 16
 REASONS_MAX = 10  #: lines below the list
@@ -100,7 +100,7 @@ def get(names: tuple[str, ...]) -> int:
     \b
     Example: tiflow executor get e7
     """
-    from tiflow.spec.executors import by_name, find
+    from tiflow.views.executors import by_name, find
 
     shown: list[ExecutorInfo] = []
 

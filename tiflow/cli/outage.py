@@ -9,7 +9,7 @@ from tiflow.errors import TiflowError, Unavailable
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.overview import ClusterOverview
+    from tiflow.views.overview import ClusterOverview
 
 DIAGNOSIS_S = 2.0
 
@@ -21,7 +21,7 @@ def explain_outages(client: "Client", has_stale: bool) -> None:
     def why() -> str:
         from tiflow.rpc.api import RaftStatus
         from tiflow.rpc.race import race
-        from tiflow.spec.health import diagnose, leader_of
+        from tiflow.views.health import diagnose, leader_of
 
         with suppress(TiflowError):
             found = race(masters, RaftStatus(all=True), lambda found: leader_of(found) is not None, DIAGNOSIS_S)

@@ -85,7 +85,7 @@ def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
     `names` are the lines of `-o name`. Default: the `id` or the `name` of the value, or of each of its elements.
     """
     if given().is_stale:
-        from tiflow.spec.stale import without_leader
+        from tiflow.views.stale import without_leader
 
         value = without_leader(value)
     elements = value if isinstance(value, list | tuple) else [value]

@@ -25,9 +25,9 @@ from tiflow.cli.names import JOB
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.errors import InvalidArgument
-from tiflow.spec.job_status import Progress
 from tiflow.spec.model import Framework
-from tiflow.spec.views import JobInfo
+from tiflow.views.job_status import Progress
+from tiflow.views.records import JobInfo
 
 __all__ = [
     "JOB",
@@ -73,7 +73,7 @@ def show_progress(updates: Iterable[JobInfo]) -> None:
     Args:
         updates: One or more results of `Client.get`, usually from a generator that polls.
     """
-    from tiflow.client.member_progress import follow_members  # slow to import
+    from tiflow.client.display.member_progress import follow_members  # slow to import
 
     outlast_outages()
     if given().quiet:

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from tiflow.base.terminal import size
 from tiflow.cli.options import given
-from tiflow.client.progress_bar import ProgressBar
+from tiflow.client.display.progress_bar import ProgressBar
 
 
 @contextmanager

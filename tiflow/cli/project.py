@@ -13,7 +13,7 @@ from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.several import Deleted, for_each
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import ProjectInfo
+    from tiflow.views.records import ProjectInfo
 
 QUOTA = click.IntRange(0, 1_000_000_000)
 

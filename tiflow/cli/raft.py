@@ -12,10 +12,10 @@ from tiflow.cli.connection import connect
 from tiflow.cli.names import MASTER
 from tiflow.cli.output import echo, note, print_data, print_table, span
 from tiflow.cli.raft_log import log
-from tiflow.spec.health import can_vote, diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
+from tiflow.views.health import can_vote, diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import MasterInfo
+    from tiflow.views.records import MasterInfo
 
 
 @click.group(cls=Group)
@@ -44,7 +44,7 @@ def status() -> int:
     Example: tiflow raft status --master-addrs ip0:10240,ip1:10240,ip2:10240
     """
     from tiflow.rpc.status import reason
-    from tiflow.spec.overview import RaftHealth
+    from tiflow.views.overview import RaftHealth
 
     masters = connect().raft_status()
     trouble, warnings = diagnose(masters), tuple(master_warnings(masters))

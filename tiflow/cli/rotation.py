@@ -16,7 +16,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.tls import fingerprints
-from tiflow.spec.diagnosis import HostInfo
+from tiflow.views.diagnosis import HostInfo
 
 if TYPE_CHECKING:  # tiflow-client has no `cryptography`, and can still rotate the key of the secrets
     from tiflow.security.certificates import Authority

@@ -19,7 +19,7 @@ from tiflow.cli.several import Deleted, for_each, for_each_titled
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import ScheduleInfo
+    from tiflow.views.records import ScheduleInfo
 
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
 

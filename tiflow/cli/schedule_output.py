@@ -8,7 +8,7 @@ from tiflow.cli.output import echo, print_fields, print_table, span, when
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import RunInfo, ScheduleInfo
+    from tiflow.views.records import RunInfo, ScheduleInfo
 
 _WIDE = ("OVERLAP", "MISSED", "KEEP", "VERSION")
 

@@ -11,10 +11,10 @@ from tiflow.cli.connection import connect
 from tiflow.cli.marks import echo_parts, has_symbols, mark
 from tiflow.cli.outage import known_at_ms
 from tiflow.cli.output import echo, is_live, is_wide, iso_time, print_data, span, when
-from tiflow.spec.health import leader_of, role_of
+from tiflow.views.health import leader_of, role_of
 
 if TYPE_CHECKING:
-    from tiflow.spec.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
+    from tiflow.views.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
 
 ALERTS_MAX = 6  #: so that the output fits 24 lines
 JOINED_MAX = 5

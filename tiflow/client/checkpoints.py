@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.views import Checkpoint
+from tiflow.views.records import Checkpoint
 
 PAGE = 1_000
 

@@ -15,7 +15,10 @@ from tiflow.base import ids
 from tiflow.base.clock import SystemClock
 from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_addresses
-from tiflow.client.audit import Audit
+from tiflow.client.admin.audit import Audit
+from tiflow.client.admin.projects import Projects
+from tiflow.client.admin.secrets import Secrets
+from tiflow.client.admin.tokens import Tokens
 from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
@@ -32,11 +35,8 @@ from tiflow.client.options import (
     outputs,
     with_follow_ups,
 )
-from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
-from tiflow.client.secrets import Secrets
 from tiflow.client.target import choose, is_in_task
-from tiflow.client.tokens import Tokens
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -50,22 +50,24 @@ from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Wo
 from tiflow.spec.names import project_in
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
-from tiflow.spec.views import Deployment, JobInfo
+from tiflow.views.records import Deployment, JobInfo
 
 if TYPE_CHECKING:
-    from tiflow.client import handles, shipping, submission
-    from tiflow.client.handles import Handle
-    from tiflow.client.pool import PoolExecutor
-    from tiflow.client.uploads import Upload
+    from tiflow.client import submission
+    from tiflow.client.calls.pool import PoolExecutor
+    from tiflow.client.shipping import refs as handles
+    from tiflow.client.shipping import ship as shipping
+    from tiflow.client.shipping.refs import Handle
+    from tiflow.client.shipping.uploads import Upload
+    from tiflow.python import reducers
     from tiflow.spec import job_file, sources
-    from tiflow.spec.python import reducers
 else:  # most commands do not need them
     submission = Deferred("tiflow.client.submission")
-    handles = Deferred("tiflow.client.handles")
-    shipping = Deferred("tiflow.client.shipping")
+    handles = Deferred("tiflow.client.shipping.refs")
+    shipping = Deferred("tiflow.client.shipping.ship")
     job_file = Deferred("tiflow.spec.job_file")
     sources = Deferred("tiflow.spec.sources")
-    reducers = Deferred("tiflow.spec.python.reducers")
+    reducers = Deferred("tiflow.python.reducers")
 
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
 
@@ -320,7 +322,7 @@ class Client(JobMethods):
             InvalidArgument: An option is invalid, or the function has `cron` and needs arguments.
             AlreadyExists: A schedule of a job file has the same name.
         """
-        from tiflow.client.durable.deployment import deploy
+        from tiflow.client.workflows.deployment import deploy
 
         check_type("project", project, str)
         return deploy(self, job, project, dry_run)
@@ -343,7 +345,7 @@ class Client(JobMethods):
             InvalidArgument: An argument cannot be pickled. Arguments that the function refuses fail the job.
             AlreadyExists, ResourceExhausted: See `submit`.
         """
-        from tiflow.client.durable.deployment import start
+        from tiflow.client.workflows.deployment import start
 
         check_type("name", name, str)
         check_type("id", id, str)
@@ -584,7 +586,7 @@ class Client(JobMethods):
         """
         if options.get("project") is None and (project := self._project_for(options)):
             options["project"] = project
-        from tiflow.client.pool import PoolExecutor
+        from tiflow.client.calls.pool import PoolExecutor
 
         return PoolExecutor(
             self._masters, self._executors, self._blobs, ids.new_id(self._rng, self._clock.now_ms()), **options

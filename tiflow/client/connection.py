@@ -15,23 +15,23 @@ from typing import Any, Self, TypeVar, Unpack
 
 from tiflow.base.systems import after_fork
 from tiflow.base.values import parse_address
-from tiflow.client import notebook
+from tiflow.client.calls.pool import PoolExecutor
+from tiflow.client.calls.pool_job import THREAD_NAME, BrokenPool, PoolJob
+from tiflow.client.calls.pool_output import name_of
+from tiflow.client.calls.tally import Tally
+from tiflow.client.calls.unread import Unread
 from tiflow.client.client import Client
 from tiflow.client.contexts import Context, read_config
-from tiflow.client.handles import Handle
+from tiflow.client.display import notebook
 from tiflow.client.local_cluster import local_cluster
 from tiflow.client.options import PoolOptions, check_type
-from tiflow.client.pool import PoolExecutor
-from tiflow.client.pool_job import THREAD_NAME, BrokenPool, PoolJob
-from tiflow.client.pool_output import name_of
+from tiflow.client.shipping.refs import Handle
 from tiflow.client.submission import check_imported, current_directory
-from tiflow.client.tally import Tally
 from tiflow.client.target import CREDENTIAL_VARIABLES, choose
-from tiflow.client.task import Arguments
-from tiflow.client.unread import Unread
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
 from tiflow.rpc.own_task import own_task
-from tiflow.spec.python import running
+from tiflow.sdk.task import Arguments
 
 T = TypeVar("T")
 

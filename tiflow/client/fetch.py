@@ -24,7 +24,7 @@ from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult
-from tiflow.spec.views import Ended, ExecutorInfo
+from tiflow.views.records import Ended, ExecutorInfo
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb

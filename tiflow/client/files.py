@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.spec.views import Ended, ExecutorInfo, JobInfo
+from tiflow.views.records import Ended, ExecutorInfo, JobInfo
 
 
 @dataclass(frozen=True)

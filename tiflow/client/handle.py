@@ -13,8 +13,8 @@ from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
 from tiflow.errors import NotFound
 from tiflow.spec.model import JobSpec
-from tiflow.spec.step_views import JobSteps
-from tiflow.spec.views import JobChange, JobInfo, TaskInfo
+from tiflow.views.records import JobChange, JobInfo, TaskInfo
+from tiflow.views.steps import JobSteps
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -35,7 +35,7 @@ class JobHandle:
     uid: int  #: unique number of the submission; a later job with the same id has another one
 
     def _ipython_display_(self) -> None:
-        from tiflow.client import notebook
+        from tiflow.client.display import notebook
 
         notebook.show_job(self.id, self.info)
 

@@ -5,8 +5,8 @@ from typing import Self
 
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.views import JobInfo, JobPage
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.records import JobInfo, JobPage
 
 LIST_MAX = 1_000
 

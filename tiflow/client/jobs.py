@@ -15,29 +15,28 @@ from msgspec.structs import replace
 
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
+from tiflow.client.admin.cluster import ClusterMethods
 from tiflow.client.checkpoints import Checkpoints
-from tiflow.client.cluster import ClusterMethods
+from tiflow.client.display.member_progress import follow_members
+from tiflow.client.display.progress import follow, how_far
 from tiflow.client.fetch import Fetcher, Kept
 from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.member_progress import follow_members
 from tiflow.client.options import check_type, in_project
-from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed, Unavailable
+from tiflow.python.encoding import decode_plain
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.failures import describe
-from tiflow.spec.job_filter import JobFilter, parse_states
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, decode_results
 from tiflow.spec.parse import master_work
-from tiflow.spec.python.encoding import decode_plain
-from tiflow.spec.step_views import JobSteps, job_steps
 from tiflow.spec.update import master_of
-from tiflow.spec.views import (
+from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
+from tiflow.views.job_filter import JobFilter, parse_states
+from tiflow.views.records import (
     Ended,
     Explanation,
     JobChange,
@@ -48,19 +47,20 @@ from tiflow.spec.views import (
     MemberReply,
     TaskInfo,
 )
+from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
-    from tiflow.client import shipping
-    from tiflow.client.blobs import Blobs
     from tiflow.client.handle import JobHandle
-    from tiflow.client.uploads import Upload
+    from tiflow.client.shipping import ship as shipping
+    from tiflow.client.shipping.blobs import Blobs
+    from tiflow.client.shipping.uploads import Upload
+    from tiflow.python import calls, hints
     from tiflow.rpc import tiflow_pb2 as pb
-    from tiflow.spec.python import calls, hints
 else:  # most commands do not need them
     pb = Deferred("tiflow.rpc.tiflow_pb2")
-    shipping = Deferred("tiflow.client.shipping")
-    calls = Deferred("tiflow.spec.python.calls")
-    hints = Deferred("tiflow.spec.python.hints")
+    shipping = Deferred("tiflow.client.shipping.ship")
+    calls = Deferred("tiflow.python.calls")
+    hints = Deferred("tiflow.python.hints")
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
 MEMBERS_POLL_S = 0.5  #: longest pause of a wait that shows the progress of a long-running job
@@ -260,7 +260,7 @@ class JobMethods(ClusterMethods):
 
     @property
     def _blobs(self) -> "Blobs":
-        from tiflow.client.blobs import Blobs  # most commands do not need it
+        from tiflow.client.shipping.blobs import Blobs  # most commands do not need it
 
         if "_own_blobs" not in vars(self):
             vars(self).setdefault("_own_blobs", Blobs(self._masters, self._executors))  # the first thread wins
@@ -268,7 +268,7 @@ class JobMethods(ClusterMethods):
         return blobs
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
-        from tiflow.client.uploads import Upload
+        from tiflow.client.shipping.uploads import Upload
 
         return Upload(self._blobs, project, dry_run=dry_run)
 
@@ -560,7 +560,7 @@ class JobMethods(ClusterMethods):
             FailedPrecondition: It is not a durable job, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        from tiflow.client.durable.job import check_signal_name
+        from tiflow.sdk.workflow import check_signal_name
 
         id: Any = getattr(job, "id", job)  # handles of tiflow.aio have another class
         check_type("job", id, str)

@@ -13,7 +13,7 @@ from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.rpc.to_executors import Canceled, ExecutorChannels
-from tiflow.spec.views import TaskInfo
+from tiflow.views.records import TaskInfo
 
 if TYPE_CHECKING:
     from tiflow.client.jobs import JobMethods

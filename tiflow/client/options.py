@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.python import running, versions
 from tiflow.spec.env_option import parse_env
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
@@ -29,7 +30,6 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.names import project_in
 from tiflow.spec.parse import parse_resources, parse_selector
-from tiflow.spec.python import running, versions
 
 #: a URL, ``"secret:PROJECT/NAME"``, a command, a job, the name of a job file, or a dict with the keys of a job file
 FollowUp: TypeAlias = str | Sequence[str] | JobSpec | os.PathLike[str] | Mapping[str, Any]

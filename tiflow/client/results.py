@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
+from tiflow.python.encoding import NoJson
 from tiflow.spec.failures import describe_with
 from tiflow.spec.model import MASTER_GROUP, decode_results
-from tiflow.spec.python.encoding import NoJson
-from tiflow.spec.views import Ended, JobUpdate
+from tiflow.views.records import Ended, JobUpdate
 
 FETCH_THREADS = 8
 FETCH_AHEAD = 32  #: maximum number of results that are fetched in advance
@@ -231,7 +231,7 @@ class Collector:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
             return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
-            from tiflow.spec.python import hints
+            from tiflow.python import hints
 
             reason = describe_with(error, hints.for_result(error, data))
             return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed")

@@ -16,14 +16,14 @@ from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.model import JobSpec
-from tiflow.spec.views import ScheduleInfo
+from tiflow.views.records import ScheduleInfo
 
 if TYPE_CHECKING:
-    from tiflow.client import shipping
     from tiflow.client.handle import JobHandle
-    from tiflow.client.uploads import Upload
+    from tiflow.client.shipping import ship as shipping
+    from tiflow.client.shipping.uploads import Upload
 else:  # most commands do not need it
-    shipping = Deferred("tiflow.client.shipping")
+    shipping = Deferred("tiflow.client.shipping.ship")
 
 
 class Schedules:

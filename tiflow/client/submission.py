@@ -14,10 +14,12 @@ from typing import Any
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
-from tiflow.client.handles import Attachments, Packer
-from tiflow.client.uploads import Upload
+from tiflow.client.shipping.refs import Attachments, Packer
+from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
+from tiflow.python import calls, last_resort, pickler, running, versions
+from tiflow.python.encoding import Pickled, encode_plain
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
@@ -33,8 +35,6 @@ from tiflow.spec.model import (
     Python,
     Selector,
 )
-from tiflow.spec.python import calls, last_resort, pickler, running, versions
-from tiflow.spec.python.encoding import Pickled, encode_plain
 from tiflow.spec.selectors import can_match, matches
 from tiflow.spec.validate import check_job
 

@@ -38,6 +38,7 @@ from tiflow.exec.run.thread_disk_limits import LimitEnforcer
 from tiflow.exec.worker.main import Settings
 from tiflow.framework import types
 from tiflow.framework.port import BODY_BYTES_MAX
+from tiflow.python import versions
 from tiflow.rpc.options import SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
@@ -48,7 +49,6 @@ from tiflow.security.principal import EXECUTOR
 from tiflow.security.signed import KEY_BYTES
 from tiflow.security.tls import Credentials, Tls, add_port
 from tiflow.spec.model import BLOCKED_MAX
-from tiflow.spec.python import versions
 from tiflow.store.holder import machine
 
 if TYPE_CHECKING:  # only executors that join with a token need its libraries

@@ -34,8 +34,8 @@ from tiflow.exec.data.location import location
 from tiflow.exec.linux import capacity, cgroups, procs, task_user
 from tiflow.exec.worker.main import Settings
 from tiflow.security.principal import EXECUTOR
-from tiflow.spec.diagnosis import NO_MEMORY_CONTROLLER
 from tiflow.spec.model import BLOCKED_MAX
+from tiflow.views.diagnosis import NO_MEMORY_CONTROLLER
 
 if TYPE_CHECKING:
     from tiflow.exec.net.joining import Enrollment

@@ -54,10 +54,10 @@ from tiflow.rpc.server import Connections
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import FORMAT
-from tiflow.spec.health import alone_warning
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.local import Store
+from tiflow.views.health import alone_warning
 from tiflow.web.server import listen
 
 T = TypeVar("T")

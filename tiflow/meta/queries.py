@@ -26,8 +26,8 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, Saved
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import names
-from tiflow.spec.job_filter import STATES, JobFilter
-from tiflow.spec.views import Checkpoint
+from tiflow.views.job_filter import STATES, JobFilter
+from tiflow.views.records import Checkpoint
 
 LIMIT_MAX = 1_000
 SUBMISSIONS_PER_PAGE = 10_000

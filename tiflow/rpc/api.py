@@ -14,12 +14,13 @@ from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_ar
 
 from msgspec import Meta, Struct, msgpack
 
+from tiflow.base.counting import VALUES_MAX, has_more_values
+from tiflow.base.decoders import decoder
 from tiflow.errors import Internal, InvalidArgument
 from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
-from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.blobs import (
     BLOBS_PER_REQUEST,
     Blobs,
@@ -33,16 +34,15 @@ from tiflow.spec.blobs import (
     Route,
     Sources,
 )
-from tiflow.spec.counting import VALUES_MAX, has_more_values
-from tiflow.spec.decoders import decoder
-from tiflow.spec.diagnosis import HostInfo
-from tiflow.spec.events import EventBatch
-from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, Blob, GroupSpec, JobSpec, Millis
-from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
-from tiflow.spec.views import (
+from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.views.diagnosis import HostInfo
+from tiflow.views.events import EventBatch
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.overview import ClusterOverview, Overview
+from tiflow.views.records import (
     Checkpoint,
     ClusterInfo,
     EventPage,

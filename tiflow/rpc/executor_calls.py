@@ -17,7 +17,7 @@ from tiflow.rpc import api
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.spec.blobs import Route
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.views import ExecutorInfo, TaskInfo
+from tiflow.views.records import ExecutorInfo, TaskInfo
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb

@@ -8,7 +8,7 @@ from typing import Any
 
 from tiflow import __version__
 from tiflow.security.tls import Tls
-from tiflow.spec.diagnosis import HostInfo
+from tiflow.views.diagnosis import HostInfo
 
 TRUSTED_MAX = 32  #: fingerprints in an answer, whose size is limited
 

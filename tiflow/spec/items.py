@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 from msgspec import json, msgpack
 
+from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.errors import InvalidArgument
-from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK
 

@@ -72,10 +72,10 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.decoders import decoder
 from tiflow.base.toml import check_keys, read_toml, type_error
 from tiflow.base.values import parse_bytes, parse_duration_ms, show
 from tiflow.errors import InvalidArgument
-from tiflow.spec.decoders import decoder
 from tiflow.spec.env_option import parse_env, parse_variables
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.items import items_count, items_encode

@@ -99,19 +99,19 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     cloudpickle: str = ""  #: as in Call
     #: whether this is the function of `tiflow.job`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
     durable: bool = False
-    #: of a durable job, and instead of `main` (`spec.python.code`); a blob is among the attachments
+    #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
     code: bytes | Blob = b""
 
 
 class Call(Record, frozen=True, tag="call", tag_field="work"):
     """Calls of a client's pool. Functions, arguments and outcomes are pickles, which only the client and the worker
-    processes load (`tiflow.spec.python.calls`)."""
+    processes load (`tiflow.python.calls`)."""
 
     functions: tuple[bytes, ...]  #: pickled functions; each item has the index of its function
     path: tuple[str, ...] = ()  #: put in front of sys.path
     python: str = ""  #: minor version of the client's Python, for example 3.11; the worker's must be the same
     cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
-    main: bytes = b""  #: the client's sys.argv and the definitions of its `__main__` (`spec.python.script`)
+    main: bytes = b""  #: the client's sys.argv and the definitions of its `__main__` (`tiflow.python.script`)
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 
 from tiflow.rpc import api
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo, new_token, parse
-from tiflow.spec.views import SecretInfo
+from tiflow.views.records import SecretInfo
 from tiflow.web.results import LINES
 from tiflow.web.route import Call, Empty, Parameters, Stream
 

@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from tiflow.errors import NotFound
 from tiflow.rpc import api
-from tiflow.spec.attempts import PlacedTask, TaskAttempts
+from tiflow.views.attempts import PlacedTask, TaskAttempts
 from tiflow.web.route import Call
 
 

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.spec.job_filter import JobFilter
+from tiflow.views.job_filter import JobFilter
 from tiflow.web.engine import JobError
 from tiflow.web.jobs import find_jobs
 from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters

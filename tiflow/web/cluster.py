@@ -7,10 +7,10 @@ from msgspec import Meta, Struct
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.security.principal import ADMIN
-from tiflow.spec.executors import by_name, find, matches
-from tiflow.spec.health import diagnose
 from tiflow.spec.parse import parse_labels
-from tiflow.spec.views import ProjectInfo
+from tiflow.views.executors import by_name, find, matches
+from tiflow.views.health import diagnose
+from tiflow.views.records import ProjectInfo
 from tiflow.web.engine import Executor, Master, executor_view, master_view
 from tiflow.web.errors import Unimplemented
 from tiflow.web.route import Call, Paging

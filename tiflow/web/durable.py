@@ -9,11 +9,11 @@ from msgspec import Meta, Struct
 from tiflow.base.clock import SystemClock
 from tiflow.base.ids import new_id
 from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
-from tiflow.spec.python.encoding import encode_plain
-from tiflow.spec.step_views import StepInfo, job_steps
 from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.views.steps import StepInfo, job_steps
 from tiflow.web.engine import Job
 from tiflow.web.jobs import submitted
 from tiflow.web.route import Call, Empty, Paging, Parameters

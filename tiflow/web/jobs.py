@@ -15,10 +15,10 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, No
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job
-from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import JobSpec
 from tiflow.spec.validate import check_job
-from tiflow.spec.views import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 

@@ -9,8 +9,8 @@ from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
-from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.overview import Overview
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.overview import Overview
 from tiflow.web.cluster import Caller, Raft, get_caller, get_raft
 from tiflow.web.engine import Job, job_view
 from tiflow.web.jobs import find_jobs

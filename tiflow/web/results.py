@@ -9,16 +9,16 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Raw, Struct, json, msgpack
 
+from tiflow.base.counting import has_more_values
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.python.encoding import Pickled
+from tiflow.python.json_copy import with_named_floats
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
-from tiflow.spec.counting import has_more_values
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import MASTER_GROUP, KeptResult, Result, decode_results
-from tiflow.spec.python.encoding import Pickled
-from tiflow.spec.python.json_copy import with_named_floats
-from tiflow.spec.views import Ended, JobInfo, JobUpdate
+from tiflow.views.records import Ended, JobInfo, JobUpdate
 from tiflow.web.downloads import read_executor
 from tiflow.web.route import Call, Parameters, Stream
 

@@ -8,9 +8,9 @@ from msgspec.structs import asdict, fields
 
 from tiflow.base.clock import SystemClock
 from tiflow.rpc import api
-from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
-from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo, SecretInfo
+from tiflow.views.attempts import TaskAttempts
+from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo, SecretInfo
 from tiflow.web import (
     access,
     attempts,

@@ -11,11 +11,11 @@ from msgspec.structs import astuple
 
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
-from tiflow.client.durable.perform import CurrentStep
+from tiflow.python import calls
+from tiflow.replay.perform import CurrentStep
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.spec.model import MASTER_GROUP, Blob
-from tiflow.spec.python import calls
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, TIMEOUT, Step, StepReply, StepRequest
 
 #: parts of the errors with which tasks may fail

@@ -1,11 +1,11 @@
 """Planted bugs in durable jobs; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.client.durable import entry, perform
-from tiflow.client.durable.ledger import Ledger
-from tiflow.client.durable.replay import Replay
 from tiflow.master.archive import takeover
 from tiflow.master.leader import dispatch
+from tiflow.replay import entry, perform
+from tiflow.replay.ledger import Ledger
+from tiflow.replay.replay import Replay
 from tiflow.sched.apply import jobs, step_retry, steps, tasks, unarchive
 from tiflow.sched.state import snapshot
 

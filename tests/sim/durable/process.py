@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Never
 from greenlet import greenlet
 from msgspec import msgpack
 
-from tiflow.client.durable import entry, perform
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
+from tiflow.python import running
+from tiflow.replay import entry, perform
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.model import Placement
 from tiflow.spec.failures import CannotRun, TryAgain
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP, RESULT_INLINE_BYTES_MAX, GroupSpec
-from tiflow.spec.python import running
 
 if TYPE_CHECKING:
     from tests.sim.durable.model import Model

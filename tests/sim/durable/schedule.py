@@ -15,8 +15,8 @@ from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
-from tiflow.client.durable import data
 from tiflow.master.leader import steps as step_requests
+from tiflow.replay import data
 from tiflow.spec.model import Blob
 
 
@@ -33,7 +33,7 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch("time.process_time", float),
-        mock.patch("tiflow.client.durable.replay.time", SimpleNamespace(monotonic=float)),
+        mock.patch("tiflow.replay.replay.time", SimpleNamespace(monotonic=float)),
         mock.patch.dict(os.environ),
         redirect_stderr(io.StringIO()),
         closing(World(rng, trace, blobs)) as world,

@@ -17,14 +17,15 @@ from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
-from tiflow.client.durable import specs
-from tiflow.client.durable.data import Arguments
 from tiflow.config.master import MasterConfig
 from tiflow.errors import Internal
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
+from tiflow.python import calls
+from tiflow.replay import specs
+from tiflow.replay.data import Arguments
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
@@ -39,7 +40,6 @@ from tiflow.sched.state.room import room_max
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import keys
 from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
-from tiflow.spec.python import calls
 from tiflow.spec.steps import SIGNAL
 
 CONFIG = MasterConfig()

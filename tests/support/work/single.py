@@ -4,8 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
-from tiflow.client.durable import data, submission
+from tiflow.client.workflows import submission
 from tiflow.framework import JobMaster
+from tiflow.replay import data
 
 
 def letters(path: str, size: int) -> str:

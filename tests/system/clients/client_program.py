@@ -38,7 +38,7 @@ def refusal(function, *args, **options) -> str:
 
 
 for module in pkgutil.walk_packages(tiflow.client.__path__, "tiflow.client."):
-    if module.name != "tiflow.client.stale_lock":  # optional
+    if module.name != "tiflow.client.shipping.stale_lock":  # optional
         import_module(module.name)
 
 with tiflow.cluster() as cluster:

@@ -18,7 +18,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster
-from tiflow.client.pool import PoolExecutor
+from tiflow.client.calls.pool import PoolExecutor
 
 DIRECTORY = REPOSITORY / ".tools" / "cpython"
 if not (DIRECTORY / "test_concurrent_futures.py").exists() and not os.environ.get("CI"):

@@ -21,7 +21,7 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
 from tiflow.exec.prepare.envs.index_proxy import Relay
-from tiflow.spec.python import last_resort
+from tiflow.python import last_resort
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 

@@ -5,7 +5,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.work.pooled import square
 from tiflow.errors import FailedPrecondition
-from tiflow.spec.python import versions
+from tiflow.python import versions
 
 
 def test_calls_run_only_on_executors_with_the_same_python_version(cluster: Cluster, monkeypatch):

@@ -95,7 +95,7 @@ def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster
 def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pytest.MonkeyPatch):
     cluster = new_cluster(masters=1, executors=1, master_config=CONFIG | {"data": {"lease": "1s"}})
     client = cluster.client()
-    monkeypatch.setattr("tiflow.client.blobs.REPORTED_S", 0)
+    monkeypatch.setattr("tiflow.client.shipping.blobs.REPORTED_S", 0)
     with monkeypatch.context() as asleep:
         asleep.setattr(client._blobs.leases, "_renew", lambda: None)
         handle = client.put(DATA)

@@ -13,7 +13,7 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
-from tiflow.client.durable.submission import submit
+from tiflow.client.workflows.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
 

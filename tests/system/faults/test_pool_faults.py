@@ -16,7 +16,7 @@ import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
 from tests.support.work.pooled import notes, slow_square
-from tiflow.client.pool import BrokenPool, TaskFailed
+from tiflow.client.calls.pool import BrokenPool, TaskFailed
 from tiflow.errors import NotFound
 
 WORK = [str(Path(marks.__file__).parent)]

@@ -12,7 +12,7 @@ import pytest
 from jupyter_client.manager import start_new_kernel
 
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tiflow.client.notebook import LIVE_MAX
+from tiflow.client.display.notebook import LIVE_MAX
 
 FIRST_CELL = """
 import gc, os, threading, time, weakref
@@ -155,6 +155,6 @@ def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebo
     eventually(lambda: notebook.run("updaters()") == str(LIVE_MAX))
     notebook.run("job.cancel(); cluster.close(cancel=True)")
     eventually(lambda: notebook.run("updaters()") == "0")
-    notebook.run("tiflow.client.notebook.SILENCE_S_MAX = 0")
+    notebook.run("tiflow.client.display.notebook.SILENCE_S_MAX = 0")
     gone = notebook.run("tiflow.JobHandle(tiflow.Client('127.0.0.1:1', timeout_s=0.1), 'gone', 1)")
     notebook.wait_for(gone, "^job gone\nUnavailable: .*\nno longer updated")

@@ -13,7 +13,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
-from tiflow.client.durable.submission import submit
+from tiflow.client.workflows.submission import submit
 from tiflow.spec.model import INLINE_BYTES_MAX, Command, GroupSpec, JobSpec
 
 VERSIONED = """

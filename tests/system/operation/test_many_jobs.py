@@ -18,8 +18,8 @@ from tests.system.security import probe
 from tiflow.rpc import api
 from tiflow.spec.blobs import Part
 from tiflow.spec.items import items_encode
-from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Python, Selector
+from tiflow.views.job_filter import JobFilter
 
 STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
 PATCH = """

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster
-from tiflow.spec.views import MasterInfo
+from tiflow.views.records import MasterInfo
 
 
 def seen_by(cluster: Cluster, name: str) -> dict[str, MasterInfo]:

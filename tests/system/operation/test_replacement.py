@@ -18,7 +18,7 @@ from tests.support.dns import serve_names
 from tests.support.network import Network, enter_own_network
 from tests.support.ports import free_port
 from tests.support.work import marks
-from tiflow.spec.health import can_vote
+from tiflow.views.health import can_vote
 
 
 def restart(cluster: Cluster, name: str, **options: str) -> None:

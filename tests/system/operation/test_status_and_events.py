@@ -11,7 +11,7 @@ import pytest
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.cli.main import main
-from tiflow.client.events import EventReader
+from tiflow.client.admin.events import EventReader
 from tiflow.rpc import api
 
 

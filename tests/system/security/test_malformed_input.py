@@ -23,7 +23,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.spec.model import Framework, GroupSpec, RetryPolicy, advertised
-from tiflow.spec.views import MemberInfo
+from tiflow.views.records import MemberInfo
 
 decode_group = msgpack.Decoder(GroupSpec).decode
 

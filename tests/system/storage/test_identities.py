@@ -16,8 +16,7 @@ from tests.system.faults.test_database_outage import metadata
 from tests.system.metadata.conftest import url  # noqa: F401  a fixture
 from tests.system.storage.test_disaster import logs, lose_all_disks, restore
 from tiflow.client.client import Client
-from tiflow.client.durable.job import as_job
-from tiflow.client.durable.submission import submit
+from tiflow.client.workflows.submission import submit
 from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition
 from tiflow.master.leadership import Leadership
@@ -25,6 +24,7 @@ from tiflow.meta.tables import PROJECTION, open_engine
 from tiflow.rpc import api
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import History
+from tiflow.sdk.workflow import as_job
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 EFFECTS = 8

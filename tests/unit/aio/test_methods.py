@@ -47,7 +47,7 @@ def members(definition: ast.ClassDef, wrapper: type) -> Iterator[str]:
 
 def stub() -> str:
     imports = {"AsyncGenerator": "from collections.abc import AsyncGenerator", "T": "from tiflow.aio.pool import T"}
-    imports["Handle"] = "from tiflow.client.handles import Handle"
+    imports["Handle"] = "from tiflow.client.shipping.refs import Handle"
     lines = [f"__all__ = {tiflow.aio.__all__}"]
     for sync, wrapper in Wrapper._classes.items():
         lines += [f"class {sync.__name__}:", f'    """{wrapper.__doc__}"""', CLIENT * (sync is tiflow.Client)]

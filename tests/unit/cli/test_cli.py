@@ -15,10 +15,10 @@ from tiflow.base.terminal import size
 from tiflow.cli.main import COMMANDS, cli, main
 from tiflow.cli.output import span
 from tiflow.cli.tasks import Task
-from tiflow.client.progress import Rate, counts
+from tiflow.client.display.progress import Rate, counts
 from tiflow.errors import NotFound
-from tiflow.spec.health import diagnose
-from tiflow.spec.views import GroupProgress, JobInfo, MasterInfo
+from tiflow.views.health import diagnose
+from tiflow.views.records import GroupProgress, JobInfo, MasterInfo
 
 Run = Callable[..., tuple[int, str, str]]
 

@@ -14,9 +14,9 @@ from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.daemon.histogram import Histogram
 from tiflow.master.api.hosts import HostService
-from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.masking import masked, masked_text
-from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
+from tiflow.views.diagnosis import HostInfo
+from tiflow.views.records import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
 
 NOW_MS, GIB = 1_800_000_000_000, 1 << 30
 M1 = MasterInfo("m1", "a:1", role="leader", version=__version__, disk_free_bytes=9 * GIB, clock_at_ms=NOW_MS)

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from tiflow.cli import status
-from tiflow.spec.alerts import alerts_of
-from tiflow.spec.overview import ClusterOverview, Problem, Throughput
-from tiflow.spec.views import HoldInfo, MasterInfo, MetadataInfo
+from tiflow.views.alerts import alerts_of
+from tiflow.views.overview import ClusterOverview, Problem, Throughput
+from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo
 
 MASTERS = tuple(
     MasterInfo(f"m{at}", f"h{at}:1", role="follower" if at else "leader", version="2.0", format=5) for at in range(5)

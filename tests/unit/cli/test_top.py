@@ -19,9 +19,9 @@ from tiflow.cli.top.screen import render, report
 from tiflow.cli.top.state import LOG_BYTES_MAX, Order, Snapshot, State, with_output, with_page, with_snapshot
 from tiflow.cli.top.text import bar, in_ascii, plain
 from tiflow.errors import Unavailable, escape
-from tiflow.spec.attempts import ErrorGroup, JobErrors
-from tiflow.spec.overview import ClusterOverview, Problem, Throughput
-from tiflow.spec.views import ExecutorInfo, GroupProgress, JobInfo, MasterInfo, MemberInfo, MetadataInfo
+from tiflow.views.attempts import ErrorGroup, JobErrors
+from tiflow.views.overview import ClusterOverview, Problem, Throughput
+from tiflow.views.records import ExecutorInfo, GroupProgress, JobInfo, MasterInfo, MemberInfo, MetadataInfo
 
 HOSTILE = "\x1b[2J\x1b]0;x\x07\x9b\x00\r\n\t\u202e\u200d 日本語😀e\u0301" * 3
 KEYS = [

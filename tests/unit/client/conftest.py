@@ -21,7 +21,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import JobSpec
-from tiflow.spec.views import (
+from tiflow.views.records import (
     Ended,
     ExecutorInfo,
     GroupProgress,

@@ -28,13 +28,13 @@ from tiflow.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from tiflow.python import calls, last_resort, running, versions
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Limits, RetryPolicy, Selector
-from tiflow.spec.python import calls, last_resort, running, versions
-from tiflow.spec.views import ExecutorInfo, GroupProgress, MemberInfo, TaskInfo, decode_status
+from tiflow.views.records import ExecutorInfo, GroupProgress, MemberInfo, TaskInfo, decode_status
 
 encode = msgpack.encode
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from tiflow.client import member_progress
-from tiflow.spec.job_status import JobStatus
-from tiflow.spec.views import GroupProgress, JobInfo, MemberInfo
+from tiflow.client.display import member_progress
+from tiflow.views.job_status import JobStatus
+from tiflow.views.records import GroupProgress, JobInfo, MemberInfo
 
 
 def running(status: dict[str, Any], *workers: MemberInfo, state: str = "running") -> JobInfo:

@@ -5,9 +5,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from tiflow.client import inputs, options, progress, working_dir
-from tiflow.client.package_files import read_package_files
-from tiflow.client.pool_output import ShownOutput
+from tiflow.client import options
+from tiflow.client.calls.pool_output import ShownOutput
+from tiflow.client.display import progress
+from tiflow.client.shipping import inputs, working_dir
+from tiflow.client.shipping.package_files import read_package_files
 from tiflow.errors import InvalidArgument
 from tiflow.exec.prepare.envs.build import _reason
 from tiflow.spec.env_option import parse_env

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.unit.exec.conftest import context_in
-from tiflow.client import working_dir
-from tiflow.client.sent_files import ship_files
+from tiflow.client.shipping import working_dir
+from tiflow.client.shipping.sent_files import ship_files
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import unpacking

@@ -11,10 +11,10 @@ import grpc
 import grpc.aio
 from msgspec import msgpack
 
+from tiflow.python import calls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsServicer, add_SessionsServicer_to_server
 from tiflow.spec.model import Command, GroupSpec, Python, Work
-from tiflow.spec.python import calls
 
 ENDS = ("succeeded", "failed", "canceled", "released")
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tiflow.client.tokens import Tokens
+from tiflow.client.admin.tokens import Tokens
 from tiflow.master.api.overview import expiring_tokens
 from tiflow.sched.apply.access import add_token
 from tiflow.sched.state.commands import AddToken

@@ -5,8 +5,8 @@ import pytest
 from tiflow.config.master import load_master
 from tiflow.config.units import Duration
 from tiflow.errors import InvalidArgument
-from tiflow.spec.upgrade import pending_upgrade
-from tiflow.spec.views import MasterInfo, UpgradeInfo
+from tiflow.views.records import MasterInfo, UpgradeInfo
+from tiflow.views.upgrade import pending_upgrade
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import sys
 FIRST_USE = """
 import sys, threading
 from tiflow.rpc import api
-from tiflow.spec.views import JobInfo
+from tiflow.views.records import JobInfo
 
 def decode():
     barrier.wait()

@@ -12,7 +12,7 @@ from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.masters import Methods
 from tiflow.rpc import api, options
 from tiflow.rpc import to_masters as channel
-from tiflow.spec.views import JobInfo, JobUpdate
+from tiflow.views.records import JobInfo, JobUpdate
 
 PING_MS = 200  #: gRPC still waits for 1 s between pings
 TIMEOUT_MS = int(1_000 * SLOWDOWN)

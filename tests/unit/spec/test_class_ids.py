@@ -2,8 +2,8 @@
 
 from weakref import WeakValueDictionary
 
-from tiflow.client.durable.data import dump
-from tiflow.spec.python import classes
+from tiflow.python import classes
+from tiflow.replay.data import dump
 
 
 class Changing(WeakValueDictionary[str, type]):

@@ -4,7 +4,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import msgpack
 
-from tiflow.spec.counting import has_more_values
+from tiflow.base.counting import has_more_values
 
 SIZES = (0, 1, 2, 3, 4, 8, 15, 16, 31, 32, 256, 65_536)
 SCALARS = st.none() | st.booleans() | st.floats() | st.integers(-(2**63), 2**64 - 1) | st.text() | st.binary()

@@ -16,8 +16,8 @@ from msgspec import msgpack
 
 from tiflow.cli.job.results import write_results
 from tiflow.client.results import Result
-from tiflow.spec.python import calls
-from tiflow.spec.python.encoding import NoJson, decode_plain, encode_plain
+from tiflow.python import calls
+from tiflow.python.encoding import NoJson, decode_plain, encode_plain
 from tiflow.web.results import as_json
 
 

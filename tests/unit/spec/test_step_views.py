@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec import msgpack
 
-from tiflow.spec.python import calls
-from tiflow.spec.step_views import PREVIEW_CHARS, preview
+from tiflow.python import calls
+from tiflow.views.steps import PREVIEW_CHARS, preview
 
 
 @pytest.mark.parametrize(

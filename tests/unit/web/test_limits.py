@@ -10,7 +10,7 @@ import pytest
 
 from tiflow.errors import MASK, InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.views import JobInfo, JobPage
+from tiflow.views.records import JobInfo, JobPage
 from tiflow.web import bulk, jobs, results
 from tiflow.web.downloads import read_executor
 from tiflow.web.engine import EngineJob, job_view, spec_of

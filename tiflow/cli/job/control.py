@@ -20,7 +20,7 @@ from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import JobInfo
+    from tiflow.views.records import JobInfo
 
 CANCEL = Action("cancel", ("Created", "Running", "Pausing", "Paused"))
 PAUSE = Action("pause", ("Created", "Running"))
@@ -155,7 +155,7 @@ def delete(**options: Any) -> int:
       tiflow job delete nightly
       tiflow job delete --all --state finished --until 30d --dry-run
     """
-    from tiflow.spec.views import DeletedJob
+    from tiflow.views.records import DeletedJob
 
     def change(id: str, uid: int) -> DeletedJob:
         connect().delete(id, uid=uid)
@@ -203,7 +203,7 @@ def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
             job = client.wait(id, timeout_s=left_s, progress=progress)
         except OutcomeUnknown:
             if not (job := client.get(id)).ended:
-                from tiflow.client.progress import how_far
+                from tiflow.client.display.progress import how_far
 
                 raise _TimedOut(f"job {id} is still {job.state} after {timeout_s:g} s{how_far(job)}") from None
         states.add(job.state)

@@ -21,7 +21,7 @@ from tiflow.errors import NotFound
 if TYPE_CHECKING:
     from tiflow.cli.job.records import JobDescription
     from tiflow.client.client import Client
-    from tiflow.spec.views import FollowUpInfo, JobInfo, TaskInfo
+    from tiflow.views.records import FollowUpInfo, JobInfo, TaskInfo
 
 SHOWN_MEMBERS, SHOWN_STEPS = 100, 10
 
@@ -100,7 +100,7 @@ def _follow_up(info: "FollowUpInfo") -> str:
 
 
 def _show_job(client: "Client", info: "JobInfo") -> None:
-    from tiflow.spec.job_status import JobStatus
+    from tiflow.views.job_status import JobStatus
 
     failed, status = _first_failed(client, info), JobStatus.of(info)
     print_fields(

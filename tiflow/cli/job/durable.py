@@ -18,7 +18,7 @@ from tiflow.cli.output import echo, is_wide, json_line, note, print_data, print_
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from tiflow.spec.step_views import JobSteps, StepInfo
+    from tiflow.views.steps import JobSteps, StepInfo
 
 
 @command()

@@ -14,8 +14,8 @@ from tiflow.cli.several import for_each_titled
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.attempts import ErrorGroup, JobErrors
-    from tiflow.spec.views import JobInfo
+    from tiflow.views.attempts import ErrorGroup, JobErrors
+    from tiflow.views.records import JobInfo
 
 SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
 

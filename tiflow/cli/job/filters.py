@@ -66,7 +66,7 @@ def filter_options(function: F) -> F:
 def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Client.list` for the values of the options. Raises InvalidArgument."""
     from tiflow.base.values import parse_pairs
-    from tiflow.spec.job_filter import parse_states
+    from tiflow.views.job_filter import parse_states
 
     labels = parse_pairs(filters["label"], "--label", "team=search")
     if len(labels) < len(set(filters["label"])):

@@ -14,7 +14,7 @@ from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_table, when
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import JobInfo
+    from tiflow.views.records import JobInfo
 
 SORTED_MAX, REASON_CHARS = 1_000, 32
 ORDERS: dict[str, Callable[["JobInfo"], Any]] = {

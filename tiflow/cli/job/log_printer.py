@@ -22,7 +22,7 @@ from tiflow.spec.model import MASTER_GROUP
 if TYPE_CHECKING:
     from tiflow.client.client import Client
     from tiflow.client.logs import LogChunk
-    from tiflow.spec.views import JobInfo, JobStory, TaskInfo
+    from tiflow.views.records import JobInfo, JobStory, TaskInfo
 
 POLL_S = 1.0
 STREAMS_MAX = 100  #: attempts that are followed at the same time; a master relays 128 for each caller

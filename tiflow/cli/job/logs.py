@@ -20,7 +20,7 @@ from tiflow.errors import InvalidArgument, NotFound, escape
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.views import JobInfo, TaskInfo
+    from tiflow.views.records import JobInfo, TaskInfo
 
 SHOWN_FAILED, SHOWN_GROUPS = 5, 10
 _NUMBER = click.IntRange(0, 1_000_000_000)

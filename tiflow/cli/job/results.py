@@ -142,7 +142,7 @@ def _explaining(client: "Client", job_id: str) -> Iterator[None]:
 
 
 def _with_named_floats(result: "Result") -> dict[str, Any]:
-    from tiflow.spec.python.json_copy import with_named_floats
+    from tiflow.python.json_copy import with_named_floats
 
     return {**vars(result), "value": with_named_floats(result.value)}
 

@@ -19,7 +19,7 @@ from tiflow.cli.several import for_each
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import JobInfo
+    from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
 TYPED_ABOVE = 100  #: if more tasks are running, their number must be typed

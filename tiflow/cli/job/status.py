@@ -13,7 +13,7 @@ from tiflow.cli.several import for_each_titled
 from tiflow.cli.tasks import Task, TaskType
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import Explanation, JobEvent
+    from tiflow.views.records import Explanation, JobEvent
 
 
 @command(reads=True)

@@ -20,7 +20,7 @@ from tiflow.spec.names import qualified
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.spec.model import GroupSpec, JobSpec
-    from tiflow.spec.views import JobInfo
+    from tiflow.views.records import JobInfo
 
 SHOWN_RESULTS = 10
 
@@ -211,7 +211,7 @@ def _show_check(info: "JobInfo") -> None:
 
 
 def follow_job(handle: "JobHandle", *, long_running: bool = False) -> "JobInfo":
-    from tiflow.client.progress import follow
+    from tiflow.client.display.progress import follow
 
     note(f"submitted job {handle.id}")
     try:

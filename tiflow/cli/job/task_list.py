@@ -21,8 +21,8 @@ from tiflow.errors import InvalidArgument, NotFound
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.attempts import Attempt
-    from tiflow.spec.views import GroupProgress, JobInfo, TaskInfo
+    from tiflow.views.attempts import Attempt
+    from tiflow.views.records import GroupProgress, JobInfo, TaskInfo
 
 PAGE = 1_000
 STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
@@ -56,7 +56,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
         found = each_placed_task(client, info, group, states, start)
         rows = tuple(islice((one for one in found if one.executor == executor), limit))
         if not rows:  # a task may have run on an executor that is no longer listed
-            from tiflow.spec.executors import by_name, find
+            from tiflow.views.executors import by_name, find
 
             find(by_name(client.executors()), executor)
     elif states:

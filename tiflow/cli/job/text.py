@@ -8,8 +8,8 @@ from tiflow.errors import escape
 if TYPE_CHECKING:
     from tiflow.cli.tasks import Task
     from tiflow.client.results import Result
-    from tiflow.spec.attempts import Attempt, ErrorGroup
-    from tiflow.spec.views import JobInfo, TaskInfo
+    from tiflow.views.attempts import Attempt, ErrorGroup
+    from tiflow.views.records import JobInfo, TaskInfo
 
 CELL_CHARS = 80
 

@@ -19,7 +19,7 @@ from tiflow.cli.paths import OutputPath
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from tiflow.spec.attempts import Attempt
+    from tiflow.views.attempts import Attempt
 
 LEVELS, FAILED, IDLE = "▁▂▃▄▅▆▇█", "x", "·"
 BAD = ("failed", "lost")

@@ -20,8 +20,8 @@ from tiflow.cli.top.state import (
     with_snapshot,
 )
 from tiflow.errors import InvalidArgument, NotFound, Throttled, TiflowError, Unavailable
-from tiflow.spec.health import diagnose
-from tiflow.spec.views import JobInfo
+from tiflow.views.health import diagnose
+from tiflow.views.records import JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client

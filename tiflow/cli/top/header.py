@@ -4,8 +4,8 @@ from tiflow.cli.cells import wrap
 from tiflow.cli.top.state import State
 from tiflow.cli.top.tables import STYLES, age, problems
 from tiflow.cli.top.text import Line, Span, bar, filled, plain, plural, rate, sparkline, spread
-from tiflow.spec.health import diagnose, leader_of
-from tiflow.spec.overview import Overview
+from tiflow.views.health import diagnose, leader_of
+from tiflow.views.overview import Overview
 
 STALE_S = 7.0  #: more than the longest pause between two requests
 PROBLEM_LINES, BANNER_LINES = 3, 3

@@ -8,8 +8,8 @@ from tiflow.cli.top import pages, tables
 from tiflow.cli.top.screen import body_lines, first_row
 from tiflow.cli.top.state import VIEWS, Order, Page, State, Verb, ended_tasks, with_listing, with_message, with_page
 from tiflow.cli.top.text import plural
-from tiflow.spec.overview import Problem
-from tiflow.spec.views import ExecutorInfo, JobInfo
+from tiflow.views.overview import Problem
+from tiflow.views.records import ExecutorInfo, JobInfo
 
 TYPED_ABOVE = 100  #: running tasks above which their number must be typed to cancel them
 TYPED_CHARS_MAX, SIDEWAYS_CELLS = 200, 20

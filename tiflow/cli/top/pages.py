@@ -8,7 +8,7 @@ from tiflow.cli.output import span, when
 from tiflow.cli.top.state import Page, State, ended_tasks, job_rate
 from tiflow.cli.top.tables import STYLES, executor_state, pairs, progress, wait_style
 from tiflow.cli.top.text import Line, Span, Style, plural, rate
-from tiflow.spec.views import ExecutorInfo, JobInfo
+from tiflow.views.records import ExecutorInfo, JobInfo
 
 NAME_CELLS, VALUE_CHARS_MAX, ENTRIES_MAX = 14, 2_000, 100
 KEYS = (

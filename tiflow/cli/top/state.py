@@ -5,9 +5,9 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.spec.attempts import JobErrors
-from tiflow.spec.overview import ClusterOverview
-from tiflow.spec.views import ExecutorInfo, JobInfo
+from tiflow.views.attempts import JobErrors
+from tiflow.views.overview import ClusterOverview
+from tiflow.views.records import ExecutorInfo, JobInfo
 
 View = Literal["jobs", "executors", "trouble"]
 Verb = Literal["cancel", "pause", "resume", "drain", "undrain"]

@@ -11,8 +11,8 @@ from tiflow.cli.output import span
 from tiflow.cli.top.state import State, View, job_rate
 from tiflow.cli.top.text import Line, Span, Style, bar, filled, fit, plain, rate
 from tiflow.spec.model import is_automatic
-from tiflow.spec.overview import Problem
-from tiflow.spec.views import ExecutorInfo, JobInfo
+from tiflow.views.overview import Problem
+from tiflow.views.records import ExecutorInfo, JobInfo
 
 BAR_CELLS, NAME_CELLS_MAX = 10, 40
 LAST_CELLS = (0, 0, 0, 20, 20, 20, 40)  #: by `Column.optional`: what such a column has to leave for the last one

@@ -8,7 +8,7 @@ from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Facts, gather
 from tiflow.client.doctor.machine import inspect_machine
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.diagnosis import FAIL, Diagnosis
+from tiflow.views.diagnosis import FAIL, Diagnosis
 
 
 def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:

@@ -17,10 +17,10 @@ from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowErro
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
-from tiflow.spec.diagnosis import Finding, HostInfo
 from tiflow.spec.masking import masked, masked_text
-from tiflow.spec.overview import Overview
-from tiflow.spec.views import JobPage
+from tiflow.views.diagnosis import Finding, HostInfo
+from tiflow.views.overview import Overview
+from tiflow.views.records import JobPage
 
 EXECUTORS_MAX = 10  #: whose settings and logs are included; those with the worst findings first
 

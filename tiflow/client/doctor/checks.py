@@ -8,10 +8,10 @@ from tiflow.client.doctor.facts import Facts
 from tiflow.client.doctor.host_checks import time_left
 from tiflow.client.doctor.results import CLIENT, EXECUTOR, MASTER, Result, group
 from tiflow.security.tokens import EXPIRY_WARNING_MS
-from tiflow.spec.diagnosis import FAIL, OK, UNKNOWN, WARN, Finding
-from tiflow.spec.executors import by_name
-from tiflow.spec.health import diagnose
-from tiflow.spec.upgrade import obstacles
+from tiflow.views.diagnosis import FAIL, OK, UNKNOWN, WARN, Finding
+from tiflow.views.executors import by_name
+from tiflow.views.health import diagnose
+from tiflow.views.upgrade import obstacles
 
 BEHIND_MAX = 10_000  #: entries, as in the alerts
 GONE_WARN_MS = 3_600_000

@@ -17,8 +17,8 @@ from tiflow.rpc import api
 from tiflow.rpc.host import host_info
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
-from tiflow.spec.diagnosis import HostInfo
-from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo
+from tiflow.views.diagnosis import HostInfo
+from tiflow.views.records import ClusterInfo, ExecutorInfo, MasterInfo
 
 CONTACT_S = 3.0  #: time limit for a master's own status
 ANSWER_S = 5.0  #: the same for questions that it passes on

@@ -6,7 +6,7 @@ from tiflow.base.terminal import size
 from tiflow.base.values import OFFSET_MS_MAX, show_offset
 from tiflow.client.doctor.facts import Facts
 from tiflow.client.doctor.results import CLIENT, EXECUTOR, MACHINE, MASTER, Result
-from tiflow.spec.diagnosis import FAIL, OK, UNKNOWN, WARN, HostInfo
+from tiflow.views.diagnosis import FAIL, OK, UNKNOWN, WARN, HostInfo
 
 CLOCK_FAIL_MS = 60_000  #: new certificates are refused, and schedules are off by a whole minute
 DISK_WARN_BYTES = 1 << 30

@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from tiflow.rpc.host import host_info
-from tiflow.spec.diagnosis import NO_MEMORY_CONTROLLER, HostInfo
+from tiflow.views.diagnosis import NO_MEMORY_CONTROLLER, HostInfo
 
 PORTS = (10240, 10241, 10250)  #: the defaults of a master, an executor, and the HTTP server of a master
 DISK_RESERVE_BYTES = 64 << 20  #: the default of both

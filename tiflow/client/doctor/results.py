@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from tiflow.spec.diagnosis import OK, STATUSES, Finding
+from tiflow.views.diagnosis import OK, STATUSES, Finding
 
 CLUSTER, MASTER, EXECUTOR, CLIENT, MACHINE = "cluster", "master", "executor", "client", "machine"
 

@@ -22,7 +22,7 @@ from tiflow.errors import Unavailable
 from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.agent.batch_size import BATCH_TASKS_MAX
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt
+from tiflow.views.attempts import ATTEMPTS_MAX, Attempt
 
 T = TypeVar("T")
 

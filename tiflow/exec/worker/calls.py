@@ -10,11 +10,11 @@ from typing import Any, TypeAlias
 from msgspec import Raw, msgpack
 
 from tiflow.errors import TaskStopped
+from tiflow.python import calls, hints, initializer, packing, pickler, script
+from tiflow.python.encoding import Pickled
+from tiflow.python.running import importing
 from tiflow.spec.failures import CannotRun, describe, describe_with, traceback_of
 from tiflow.spec.model import Call, Python
-from tiflow.spec.python import calls, hints, initializer, packing, pickler, script
-from tiflow.spec.python.encoding import Pickled
-from tiflow.spec.python.running import importing
 
 FUNCTIONS_MAX = 128  #: functions that a worker process keeps loaded
 

@@ -12,9 +12,9 @@ from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 import tiflow
 from tiflow.errors import InvalidArgument
 from tiflow.exec.worker import env_imports
+from tiflow.python import running
+from tiflow.python.versions import PYTHON
 from tiflow.spec.model import GroupSpec
-from tiflow.spec.python import running
-from tiflow.spec.python.versions import PYTHON
 
 STUB = f"{os.path.dirname(__file__)}/stub"
 _STANDARD = os.path.dirname(os.__file__)

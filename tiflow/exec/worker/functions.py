@@ -13,17 +13,17 @@ from msgspec.structs import replace
 
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.pages import Pages
+from tiflow.python import code, hints, last_resort, packing
+from tiflow.python.encoding import encode_plain
+from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
-from tiflow.spec.python import code, hints, last_resort, packing
-from tiflow.spec.python.encoding import encode_plain
-from tiflow.spec.python.running import Attempt, Process, importing, run
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Calls
 
-DURABLE = "tiflow.client.durable.entry:run_task"
+DURABLE = "tiflow.replay.entry:run_task"
 
 _decode = msgpack.Decoder().decode
 

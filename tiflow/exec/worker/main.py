@@ -31,6 +31,8 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_limits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
+from tiflow.python import hints, running
+from tiflow.python.exiting import exit_code, exit_process
 from tiflow.spec.failures import CannotRun, TryAgain, cut, describe_with, traceback_of
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
@@ -42,8 +44,6 @@ from tiflow.spec.model import (
     Python,
     Result,
 )
-from tiflow.spec.python import hints, running
-from tiflow.spec.python.exiting import exit_code, exit_process
 
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch

@@ -16,12 +16,12 @@ from typing import Any, Self, TypeAlias
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.base.counting import has_more_values
 from tiflow.base.parts import in_parts
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import CLASSES, Internal, NotLeader, TiflowError, Unavailable
 from tiflow.exec.data.results import ResultWriter
 from tiflow.framework.port import About, Envelope, Report, Request, Response, WorkerRow
-from tiflow.spec.counting import has_more_values
 from tiflow.spec.model import ErrorText, GroupSpec, Result
 
 FRAME_BYTES_MAX = 16 << 20

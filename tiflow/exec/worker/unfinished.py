@@ -16,7 +16,7 @@ from itertools import count, filterfalse, islice
 from typing import Any
 from weakref import WeakSet
 
-from tiflow.spec.python.exiting import BUFFERS, open_files
+from tiflow.python.exiting import BUFFERS, open_files
 
 WATCHED = 8  #: free descriptors; a task that uses more for a while is noticed at the next search
 #: the running threads; `threading.enumerate` would slow down short tasks

@@ -27,9 +27,9 @@ from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
-from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.names import shown
-from tiflow.spec.views import MemberReply, TaskInfo
+from tiflow.views.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.views.records import MemberReply, TaskInfo
 from tiflow.web.members import ask_member, route_to_member
 
 ASK_S = 3.0  #: for all executors together

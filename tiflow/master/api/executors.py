@@ -14,7 +14,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
 )
 from tiflow.security.principal import Caller
-from tiflow.spec.views import (
+from tiflow.views.records import (
     ExecutorInfo,
 )
 

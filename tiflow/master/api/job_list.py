@@ -20,8 +20,8 @@ from tiflow.rpc import api
 from tiflow.sched.query.tasks import job_type
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JOB_TERMINAL
-from tiflow.spec.job_filter import STATES, JobFilter
-from tiflow.spec.views import JobInfo, JobPage
+from tiflow.views.job_filter import STATES, JobFilter
+from tiflow.views.records import JobInfo, JobPage
 
 LISTED_GROUPS_MAX = 10_000  #: maximum number of groups and labels in a page of jobs: about 1 MB
 QUERY_ROWS_MAX = 250

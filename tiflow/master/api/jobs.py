@@ -49,7 +49,7 @@ from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import StepPage
-from tiflow.spec.views import (
+from tiflow.views.records import (
     EventPage,
     Explanation,
     FollowUpInfo,

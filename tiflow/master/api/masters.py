@@ -20,14 +20,14 @@ from tiflow.sched.state.commands import (
     SetHold,
 )
 from tiflow.security.principal import Caller
-from tiflow.spec.upgrade import pending_upgrade
-from tiflow.spec.views import (
+from tiflow.store.holder import Holder
+from tiflow.views.records import (
     ClusterInfo,
     MasterInfo,
     MetadataInfo,
     PeerInfo,
 )
-from tiflow.store.holder import Holder
+from tiflow.views.upgrade import pending_upgrade
 
 CLOCKS_SHOWN_MAX = 10  #: executors whose clocks differ most
 

@@ -29,7 +29,7 @@ from tiflow.spec.names import shown
 from tiflow.spec.steps import Need
 from tiflow.spec.update import changed_keys, check_same_type, master_of
 from tiflow.spec.validate import check_job
-from tiflow.spec.views import Checkpoint, JobChange, JobInfo
+from tiflow.views.records import Checkpoint, JobChange, JobInfo
 
 CHECK_S = 4.0  #: time that a job master gets to check a new config
 CHECK_PAUSE_S = 0.1

@@ -25,7 +25,7 @@ from tiflow.rpc import api
 from tiflow.sched.apply.access import HOUR_HAS_PASSED
 from tiflow.sched.state.commands import CloseJoining, OpenJoining
 from tiflow.security.principal import Caller
-from tiflow.spec.overview import OpenJoinInfo
+from tiflow.views.overview import OpenJoinInfo
 
 CHECK_S = 0.5  #: interval at which the end of the hour and news for the log are looked for
 

@@ -24,10 +24,10 @@ from tiflow.sched.state.model import AccessToken
 from tiflow.security.principal import ADMIN, JOIN, Caller, Principal
 from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.spec.cron import schedule_of
-from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import DAY_MS
-from tiflow.spec.overview import ExpiringToken, Overview, Problem
-from tiflow.spec.views import JobInfo, MetadataInfo
+from tiflow.views.job_filter import JobFilter
+from tiflow.views.overview import ExpiringToken, Overview, Problem
+from tiflow.views.records import JobInfo, MetadataInfo
 
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "stopped", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state

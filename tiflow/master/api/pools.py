@@ -15,7 +15,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Group, Job, job_state
 from tiflow.security.principal import Caller
-from tiflow.spec.views import (
+from tiflow.views.records import (
     PoolInfo,
 )
 

@@ -20,7 +20,7 @@ from tiflow.sched.state.quota import data_quota, memory_quota
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.views import ProjectInfo
+from tiflow.views.records import ProjectInfo
 
 
 class ProjectService:

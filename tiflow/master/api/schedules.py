@@ -24,7 +24,7 @@ from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Schedule
 from tiflow.security.principal import Caller
 from tiflow.spec.cron import fire_times, next_fire_ms, normalize, run_id
-from tiflow.spec.views import (
+from tiflow.views.records import (
     JobInfo,
     ScheduleInfo,
 )

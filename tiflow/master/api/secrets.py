@@ -8,7 +8,7 @@ from tiflow.sched.state.model import Secret
 from tiflow.security.principal import Caller
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.secrets import checked_value, project_of
-from tiflow.spec.views import SecretInfo
+from tiflow.views.records import SecretInfo
 
 
 class SecretService:

@@ -13,7 +13,7 @@ from tiflow.master.context import Context, reads_stale
 from tiflow.master.views.naming import with_names
 from tiflow.rpc import api
 from tiflow.security.principal import Caller
-from tiflow.spec.overview import ClusterOverview, Overview
+from tiflow.views.overview import ClusterOverview, Overview
 
 LEADER_S_MAX = 1.0
 

@@ -18,7 +18,7 @@ from tiflow.rpc.api import WatchJob
 from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, job_state
-from tiflow.spec.views import JobInfo, JobUpdate
+from tiflow.views.records import JobInfo, JobUpdate
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in seconds
 ROWS_INTERVAL_S = 0.002  #: minimum time between the result rows of a busy pool, in seconds

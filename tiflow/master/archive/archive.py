@@ -30,7 +30,7 @@ from tiflow.sched.state.model import ArchivedJob, Job, job_state
 from tiflow.spec.blobs import Key
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown
-from tiflow.spec.views import EventPage, JobEvent
+from tiflow.views.records import EventPage, JobEvent
 
 PRUNE_INTERVAL_S = 1.0
 PRUNE_PAUSE_S = 0.005  #: between two commands, while more jobs are due

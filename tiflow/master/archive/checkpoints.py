@@ -22,7 +22,7 @@ from tiflow.sched.state.commands import WriteCheckpoints
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Saved
 from tiflow.sched.state.quota import QuotaExceeded
-from tiflow.spec.views import Checkpoint
+from tiflow.views.records import Checkpoint
 
 VALUE_BYTES_MAX = 4 << 20
 QUEUE_BYTES_MAX = 64 << 20  #: maximum size of all values that wait to be written

@@ -7,7 +7,7 @@ from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Call, Command, Framework, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
-from tiflow.spec.views import TaskInfo
+from tiflow.views.records import TaskInfo
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:

@@ -26,7 +26,7 @@ from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
-from tiflow.spec.events import KEPT_MAX, ClusterEvent, EventBatch
+from tiflow.views.events import KEPT_MAX, ClusterEvent, EventBatch
 
 BATCH_MAX = 500
 MESSAGE_CHARS_MAX = 300

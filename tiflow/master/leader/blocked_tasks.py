@@ -25,7 +25,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Placement
 from tiflow.sched.state.room import blocked_max
 from tiflow.spec.model import MASTER_GROUP, JobSpec
-from tiflow.spec.views import Explanation
+from tiflow.views.records import Explanation
 
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
 WAIT_TTL_S = 7.0

@@ -32,9 +32,9 @@ from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Placement
 from tiflow.spec.items import is_value
-from tiflow.spec.job_status import JobStatus
 from tiflow.spec.model import ERROR_CHARS_MAX
-from tiflow.spec.views import Explanation, MemberInfo, decode_status
+from tiflow.views.job_status import JobStatus
+from tiflow.views.records import Explanation, MemberInfo, decode_status
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between two updates of a job master, in seconds
 PART_BYTES_MAX = 4 << 20  #: maximum size of the rows in one message

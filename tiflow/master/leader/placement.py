@@ -35,7 +35,7 @@ from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import room_max
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.views import Explanation
+from tiflow.views.records import Explanation
 
 TASKS_PER_PLAN_MAX = 10_000
 PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a message of its own

@@ -9,6 +9,8 @@ from heapq import nsmallest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.counting import VALUES_MAX, has_more_values
+from tiflow.base.decoders import decoder
 from tiflow.base.parts import in_parts
 from tiflow.errors import (
     AlreadyExists,
@@ -33,9 +35,7 @@ from tiflow.sched.state.model import Placement
 from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
 from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec import names
-from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
-from tiflow.spec.decoders import decoder
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, JobSpec
 from tiflow.spec.steps import END, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec

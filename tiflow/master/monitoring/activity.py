@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import accumulate
 
 from tiflow.sched.state.draft import Draft
-from tiflow.spec.overview import Throughput
+from tiflow.views.overview import Throughput
 
 PERIOD_MS = 10_000
 SHOWN, KEPT = 90, 360  #: periods: 15 minutes, and an hour

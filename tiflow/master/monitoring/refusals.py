@@ -7,7 +7,7 @@ from typing import Final
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.leader.placement import Placer
 from tiflow.sched.state.commit import State
-from tiflow.spec.views import Explanation
+from tiflow.views.records import Explanation
 
 INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 20  #: groups of a job that are examined

@@ -8,7 +8,7 @@ from tiflow.errors import Internal
 from tiflow.master.replica.replica import Replica
 from tiflow.raft.api import Member
 from tiflow.rpc import api
-from tiflow.spec.views import MasterInfo
+from tiflow.views.records import MasterInfo
 
 PEER_TIMEOUT_S = 1.0
 

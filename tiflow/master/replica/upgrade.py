@@ -21,8 +21,8 @@ from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import FORMAT, SetFormat
-from tiflow.spec.upgrade import check_ready, pending_upgrade
-from tiflow.spec.views import MasterInfo
+from tiflow.views.records import MasterInfo
+from tiflow.views.upgrade import check_ready, pending_upgrade
 
 #: Every release deletes `journal-*.tmp` when it opens the journal, and only the same release writes the file again.
 #: So a downgrade resets the timer, even if no master of the new release was running at that time.

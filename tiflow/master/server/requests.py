@@ -10,6 +10,7 @@ import grpc
 import structlog
 from msgspec.structs import replace
 
+from tiflow.base.counting import has_more_values
 from tiflow.daemon.offload import INLINE_BYTES_MAX, current_caller, offload
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import (
@@ -60,7 +61,6 @@ from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec import names
-from tiflow.spec.counting import has_more_values
 from tiflow.web.route import Subscribe
 
 FORWARD_TIMEOUT_S = 15.0

@@ -14,7 +14,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import SetHold
 from tiflow.sched.state.commit import State
-from tiflow.spec.views import HoldInfo
+from tiflow.views.records import HoldInfo
 
 PROGRESS_MS = 5_000  #: interval at which the time that is left is logged
 

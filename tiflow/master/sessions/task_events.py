@@ -2,10 +2,10 @@
 
 from msgspec import convert, msgpack
 
+from tiflow.base.counting import array_length
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import LIMITS
 from tiflow.sched.state.commands import TaskEvent
-from tiflow.spec.counting import array_length
 from tiflow.spec.failures import cut
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, BatchResult, Blob, KeptResult, decode_results
 

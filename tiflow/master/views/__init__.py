@@ -1,4 +1,4 @@
-"""Converts records of the replicated state to the values that clients see (`tiflow.spec.views`).
+"""Converts records of the replicated state to the values that clients see (`tiflow.views.records`).
 
 The state is built for fast and deterministic changes: it stores tasks as ranges and bit sets. A client wants one row
 for each job, task or attempt. The functions here do that conversion, and never change the state. They work in the

@@ -12,8 +12,8 @@ from tiflow.sched.state.attempt_log import steps_of
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AttemptLog, Job
-from tiflow.spec.attempts import Attempt
-from tiflow.spec.views import TaskInfo
+from tiflow.views.attempts import Attempt
+from tiflow.views.records import TaskInfo
 
 ENDED = ("succeeded", "failed", "canceled")
 

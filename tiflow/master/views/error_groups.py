@@ -8,7 +8,7 @@ from itertools import islice
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AttemptLog, Job, ResultRow, progress
-from tiflow.spec.attempts import ErrorGroup, JobErrors
+from tiflow.views.attempts import ErrorGroup, JobErrors
 
 ROWS_MAX = 50_000  #: about a second
 MESSAGES_MAX, SHOWN_MAX, EXECUTORS_MAX = 1_000, 100, 20

@@ -5,7 +5,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import JobState, job_state
 from tiflow.spec.cron import schedule_of
-from tiflow.spec.views import JobInfo
+from tiflow.views.records import JobInfo
 
 KEPT_MAX = 100
 

@@ -14,7 +14,7 @@ from tiflow.sched.state.model import Job
 from tiflow.spec.blobs import PART_BYTES, Key
 from tiflow.spec.items import decode_page
 from tiflow.spec.model import Attachment
-from tiflow.spec.views import TaskInfo
+from tiflow.views.records import TaskInfo
 
 READ_S_MAX = 1.0  #: for all pages of a request
 CACHED = 2

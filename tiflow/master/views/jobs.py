@@ -16,7 +16,7 @@ from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState,
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import Step
-from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
+from tiflow.views.records import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
 
 UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
 

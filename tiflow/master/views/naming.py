@@ -12,12 +12,12 @@ from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
-from tiflow.spec.attempts import PlacedTask
-from tiflow.spec.events import ClusterEvent, EventBatch
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.steps import Step, StepPage
-from tiflow.spec.views import FollowUpInfo, JobChange, JobInfo, JobPage, JobUpdate, RunInfo, ScheduleInfo
+from tiflow.views.attempts import PlacedTask
+from tiflow.views.events import ClusterEvent, EventBatch
+from tiflow.views.overview import Overview, Problem
+from tiflow.views.records import FollowUpInfo, JobChange, JobInfo, JobPage, JobUpdate, RunInfo, ScheduleInfo
 
 T = TypeVar("T")
 

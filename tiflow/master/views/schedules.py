@@ -14,7 +14,7 @@ from tiflow.sched.state.model import JOB_TERMINAL, ArchivedJob, JobState, Schedu
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
 from tiflow.spec.notifications import kind_of
-from tiflow.spec.views import RunInfo, ScheduleInfo
+from tiflow.views.records import RunInfo, ScheduleInfo
 
 
 def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] = ()) -> ScheduleInfo:

@@ -6,6 +6,7 @@ from itertools import islice
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
+from tiflow.base.counting import has_more_values
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.views.jobs import check_task
@@ -16,10 +17,9 @@ from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AttemptLog, Executor, Job, TaskState, group_spec
-from tiflow.spec.counting import has_more_values
 from tiflow.spec.items import item_text, items_slice
 from tiflow.spec.model import Command, GroupSpec, Python
-from tiflow.spec.views import TaskInfo
+from tiflow.views.records import TaskInfo
 
 LIST_MAX = 1_000  #: entries of one page of a list
 ITEM_CHARS = 200  #: shown of an item

@@ -7,7 +7,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import next_turn
-from tiflow.spec.views import Explanation, JobInfo
+from tiflow.views.records import Explanation, JobInfo
 
 FRESH_S, KEPT_S = 2.0, 60.0
 LIST_S_MAX = 0.005  #: CPU time per list; the next list continues with the jobs that are left

@@ -33,7 +33,7 @@ from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
 from tiflow.spec.model import Millis, Selector
 from tiflow.spec.selectors import selects, show
 from tiflow.spec.steps import ANY, SIGNAL
-from tiflow.spec.views import Explanation, Filter
+from tiflow.views.records import Explanation, Filter
 
 
 def explain(

@@ -10,7 +10,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 from packages.replicate.tests.system.lag import read_beat, write_beat
 from packages.replicate.tests.system.servers import Servers, Session
 from tests.support.cluster import Cluster, eventually
-from tiflow.spec.views import MemberInfo
+from tiflow.views.records import MemberInfo
 
 T = TypeVar("T")
 

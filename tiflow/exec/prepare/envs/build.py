@@ -22,6 +22,7 @@ from tiflow.exec.linux import task_user
 from tiflow.exec.prepare.envs import backend
 from tiflow.exec.prepare.envs.index import Index, Opened
 from tiflow.exec.prepare.envs.index_proxy import Relay
+from tiflow.python.versions import LABEL
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Packages
 from tiflow.spec.packages import (
@@ -38,7 +39,6 @@ from tiflow.spec.packages import (
     TREE,
     describe,
 )
-from tiflow.spec.python.versions import LABEL
 
 COMPILERS_MAX = 8
 OUTPUT_BYTES = 8 << 10  #: kept at each end of the output of a program

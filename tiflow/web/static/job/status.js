@@ -1,4 +1,4 @@
-// What the job master of any job type reports as summary, progress and waiting. See tiflow/spec/job_status.py.
+// What the job master of any job type reports as summary, progress and waiting. See tiflow/views/job_status.py.
 import { html } from "../vendor/preact.js";
 import { capital, duration, number, percent } from "../format.js";
 import { Bar, Icon } from "../ui.js";

@@ -1,0 +1,45 @@
+"""Management of the secrets of jobs: `client.secrets`."""
+
+from tiflow.client.options import check_type
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.rpc import api
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.secrets import checked_value
+from tiflow.views.records import SecretInfo
+
+
+class Secrets:
+    """Values that only tasks can read, as environment variables. All methods need the role admin.
+
+    Example::
+
+        client.secrets.put("payroll/db", password)
+        client.run_command(["./export.sh"], project="payroll", secrets={"DB_PASSWORD": "payroll/db"})
+    """
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+
+    def put(self, name: str, value: str) -> SecretInfo:
+        """Create or replace a secret. Tasks that are already placed keep the old value.
+
+        Args:
+            name: PROJECT/NAME. All jobs of this project can use it, and no others.
+            value: Text of at most 32 KiB.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            NotFound: The project does not exist.
+        """
+        check_type("name", name, str)
+        if not isinstance(value, str):  # without its value
+            raise InvalidArgument(f"value: must be a string, got {type(value).__name__}")
+        return self._masters.call(api.PutSecret(name, checked_value(value, "value")))
+
+    def list(self) -> tuple[SecretInfo, ...]:
+        """List the secrets without their values, sorted by name."""
+        return self._masters.call(api.ListSecrets())
+
+    def delete(self, name: str) -> None:
+        """Delete a secret. Tasks that need it fail from now on. Raises NotFound."""
+        self._masters.call(api.DeleteSecret(name), done_if=NotFound)

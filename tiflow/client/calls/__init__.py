@@ -1,0 +1,1 @@
+"""The calls of `submit`, `map` and `Client.executor`, which belong to the calling process."""

@@ -1,0 +1,1 @@
+"""Shows progress on terminals and in notebooks."""

@@ -1,0 +1,172 @@
+"""Shows jobs, connections, pools and futures in a notebook, as tables that update themselves.
+
+A table is plain HTML without colors or scripts, so it needs no extension and fits each theme. No cell waits for the
+cluster: only the table of a job asks the masters, in its own thread.
+"""
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from html import escape
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from tiflow import errors
+from tiflow.client.calls.tally import ROWS_MAX, Row, Tally
+from tiflow.errors import OutcomeUnknown, Unavailable
+from tiflow.spec.failures import describe
+from tiflow.views.records import JobInfo
+
+if TYPE_CHECKING:
+    from tiflow.client.calls.pool_job import PoolJob
+    from tiflow.client.connection import Cluster
+
+REFRESH_S = 0.5
+LIVE_MAX = 16  #: tables that are updated, each by a thread; a further one stops the oldest
+SILENCE_S_MAX = 300.0  #: time without an answer after which the table of a job is no longer updated
+STOPPED = "no longer updated; show it again"
+TEXT_MAX = 300  #: characters of a name or a note
+COLUMNS = ("", "ended", "", "waiting", "running", "succeeded", "failed", "canceled")
+
+
+class Table(NamedTuple):
+    title: str
+    rows: Sequence[Row] = ()
+    notes: Sequence[str] = ()
+    is_final: bool = False
+
+
+def is_active() -> bool:
+    """Whether this process is the kernel of a notebook."""
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    return get_ipython is not None and hasattr(get_ipython(), "kernel")
+
+
+def show_job(id: str, info: Callable[[], JobInfo]) -> None:
+    last, answered_s = Table(f"job {id}"), time.monotonic()
+
+    def read() -> Table:
+        nonlocal last, answered_s
+        try:
+            last, answered_s = _job_table(info()), time.monotonic()
+        except (Unavailable, OutcomeUnknown) as error:
+            if time.monotonic() > answered_s + SILENCE_S_MAX:
+                raise
+            return last._replace(notes=[str(error)])
+        return last
+
+    _Display(read, last)
+
+
+def show_cluster(cluster: "Cluster") -> None:
+    def read() -> Table:
+        is_closed = cluster._is_closed and all(row.ended == row.total for row in cluster._tally.rows())
+        with cluster._lock:
+            notes = _silence(cluster._jobs)
+        return Table(title + ", closed" * is_closed, cluster._tally.rows(), notes, is_closed)
+
+    title = f"{'local ' * cluster.is_local}cluster {','.join(cluster.client._arguments[0])}"
+    _Display(read, Table(title, cluster._tally.rows()))  # another thread may have the lock and wait for a leader
+
+
+def show_pool(job: "PoolJob") -> None:
+    """This does not refer to the pool itself, which ends when the program no longer has it."""
+
+    def read() -> Table:
+        is_over, rows = job._over, job.tally.rows()
+        is_over &= all(row.ended == row.total for row in rows)
+        return Table(f"pool {job.id}{', ended' * is_over}", rows, [job._broken, *_silence([job])], is_over)
+
+    _Display(read, read())
+
+
+def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
+    def read() -> Table:
+        rows = tally.rows()
+        return Table("", rows, _silence(jobs), all(row.ended == row.total for row in rows))
+
+    tally, jobs = Tally(futures := list(futures)), {one.job for one in futures if hasattr(one, "job")}
+    return _Display(read, read())
+
+
+def _silence(jobs: Iterable["PoolJob"]) -> list[str]:
+    now_s = time.monotonic()
+    is_silent = any(not job._over and now_s - job._last_answer_s > job._renew_s + 5 for job in jobs)
+    return ["no master answers"] * is_silent
+
+
+def _job_table(job: JobInfo) -> Table:
+    groups = job.groups if len(job.groups) <= ROWS_MAX and job.type != "pool" else ()
+    named: list[tuple[str, Any]] = [(group.name, group) for group in groups] or [("tasks", job)]
+    rows = [
+        Row(name, one.total, one.running, one.succeeded, one.failed, one.canceled + one.skipped)
+        for name, one in named
+    ]
+    return Table(f"job {job.id}: {job.state}", rows, [*job.waiting[:ROWS_MAX], job.error], job.ended)
+
+
+def render(table: Table) -> dict[str, str]:
+    """Return the table as HTML and as text, by MIME type."""
+    title = _line(table.title)
+    notes = [_line(note) for note in (*table.notes, *(f"{r.name}: {r.error}" for r in table.rows if r.error)) if note]
+    lines, body = [title], ""
+    for row in table.rows:
+        name, ended = _line(row.name), f"{row.ended:,} of {row.total:,}"
+        counts = (row.total - row.ended - row.running, row.running, row.succeeded, row.failed, row.canceled)
+        states = (f", {count:,} {state}" for count, state in zip(counts, COLUMNS[3:], strict=True) if count)
+        lines.append(f"{name}: {ended} ended{''.join(states)}")
+        bar = f'<progress value="{row.ended}" max="{row.total}"></progress>'
+        body += _cells("td", [escape(name), ended, bar, *(f"{count:,}" for count in counts)])
+    html = f"<b>{escape(title)}</b>" if title else ""
+    if body:
+        html += f'<table style="margin-left: 0">{_cells("th", COLUMNS)}{body}</table>'
+    html += "".join(f"<pre>{escape(note)}</pre>" for note in notes)
+    html = f'<div class="tex2jax_ignore mathjax_ignore">{html}</div>'  # text between two $ is no formula
+    return {"text/plain": "\n".join(filter(None, lines + notes)), "text/html": html}
+
+
+def _cells(tag: str, cells: Iterable[str]) -> str:
+    return "<tr>" + "".join(f"<{tag}>{cell}</{tag}>" for cell in cells) + "</tr>"
+
+
+def _line(text: str) -> str:
+    return errors.escape(text[:TEXT_MAX]) + "…" * (len(text) > TEXT_MAX)
+
+
+_live: list["_Display"] = []  #: oldest first
+
+
+class _Display:
+    """The output of a cell, which a thread updates until its table is final."""
+
+    def __init__(self, read: Callable[[], Table], first: Table) -> None:
+        self._read, self._shown, self._lock = read, first, threading.Lock()
+        self._output = import_module("IPython.display").display(render(first), raw=True, display_id=True)
+        if not first.is_final:
+            _live.append(self)
+            threading.Thread(target=self._follow, name="tiflow-notebook", daemon=True).start()
+
+    def update(self) -> None:
+        with self._lock:
+            if self._shown.is_final:
+                return
+            try:
+                table = self._read()
+            except Exception as error:  # noqa: BLE001  such as that of a deleted job
+                table = self._shown._replace(notes=[describe(error), STOPPED], is_final=True)
+            if not table.is_final and self not in _live[-LIVE_MAX:]:
+                table = table._replace(notes=[*table.notes, STOPPED], is_final=True)
+            if table != self._shown:
+                self._shown = table
+                self._output.update(render(table), raw=True)
+
+    def _follow(self) -> None:
+        try:
+            while not self._shown.is_final:
+                began_s = time.thread_time()
+                self.update()
+                time.sleep(REFRESH_S + 20 * (time.thread_time() - began_s))  # counting many futures takes long
+        finally:
+            _live.remove(self)

@@ -1,1 +1,0 @@
-"""Durable jobs: `tiflow.job`. Every worker process has these modules, so only `submission` may load the client."""

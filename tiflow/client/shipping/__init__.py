@@ -1,0 +1,1 @@
+"""Sends code, files, packages and large values from this machine to the cluster."""

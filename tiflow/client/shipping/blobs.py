@@ -1,0 +1,205 @@
+"""Writes blobs to the cluster and reads them, for a client. See `tiflow.store`."""
+
+import hashlib
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from tiflow.base import terminal
+from tiflow.client.display.progress_bar import ProgressBar
+from tiflow.client.shipping.leases import Lease, Leases
+from tiflow.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NoSpace,
+    NotFound,
+    ResourceExhausted,
+    TiflowError,
+    Unavailable,
+)
+from tiflow.rpc import api
+from tiflow.rpc.to_executors import ExecutorChannels
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.blobs import PART_BYTES, Kept, Part, ResultFile, Route
+from tiflow.spec.model import DEFAULT_PROJECT, Blob
+
+#: returns `size` bytes of a blob from an offset on: read(offset, size)
+Read: TypeAlias = Callable[[int, int], bytes]
+
+RETRY_S = 0.2
+FULL_S = 4.0  #: wait for room, because data that was released may not be removed yet
+REPORTED_S = 5.0  #: time in which holders report to a new leader
+WRITE_FAILURES_MAX = 2  #: of one holder; then another one is tried
+_WHY_GONE = "its machines are down, or this process has not reached the masters for longer than their data.lease"
+
+
+class Blobs:
+    """The blobs of one client. Thread-safe."""
+
+    def __init__(self, masters: MasterChannel, executors: ExecutorChannels) -> None:
+        self.leases = Leases(masters)
+        self.addresses = frozenset(masters.addresses)
+        self._masters = masters
+        self._default_project = ""
+        self._executors = executors
+
+    def close(self) -> None:
+        self.leases.close()
+
+    def resolve(self, project: str) -> str:
+        """Return the project that the masters use for this one: a token may replace the default project."""
+        if project == DEFAULT_PROJECT and not self._default_project:
+            self._default_project = self._masters.call(api.GetCaller()).default_project or project
+        return self._default_project if project == DEFAULT_PROJECT else project
+
+    def store(self, project: str, blobs: Mapping[Blob, Read], name: str) -> Lease:
+        """Return when the blobs are on two machines. Only those that the cluster lacks are sent.
+
+        Args:
+            blobs: At most BLOBS_PER_REQUEST.
+            name: What they are, for the progress bar and for errors.
+
+        Raises:
+            ResourceExhausted: The quota of the project is reached, or disks are full.
+            TiflowError: As for other requests.
+        """
+        lease, size_bytes = Lease(), sum(blob.size_bytes for blob in blobs)
+        try:
+            with ExitStack() as stack:
+                is_shown = size_bytes > PART_BYTES and _has_terminal()
+                bar = stack.enter_context(ProgressBar()) if is_shown else ProgressBar()
+                self._store(lease, api.KeepBlobs(lease.id, project, tuple(blobs)), blobs, bar, name)
+        except BaseException as error:
+            self.leases.end(lease.id)
+            if type(error) in (ResourceExhausted, InvalidArgument, Unavailable, FailedPrecondition):
+                raise type(error)(f"{name} ({terminal.size(size_bytes)}) cannot be sent: {error}") from None
+            raise
+        return lease
+
+    def _store(
+        self, lease: Lease, request: api.KeepBlobs, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str
+    ) -> None:
+        failures: Counter[str] = Counter()
+        failure: TiflowError | None = None
+        problem_s = 0.0  # when the leader first had no holder for the next copy
+        while not (kept := self._keep(lease, request)).is_safe:
+            if kept.target is not None:
+                missing = {request.blobs[at]: blobs[request.blobs[at]] for at in kept.missing}
+                try:
+                    self._write(kept.target, kept.project, missing, bar, name)
+                    bar.show(1, 1, f"copying {name} to a second machine")
+                except (Unavailable, NotFound) as error:
+                    failure = error
+                    failures[kept.target.holder] += WRITE_FAILURES_MAX if isinstance(error, NoSpace) else 1
+                    avoid = [holder for holder, count in failures.items() if count >= WRITE_FAILURES_MAX]
+                    request = replace(request, avoid=tuple(avoid[-100:]))
+            elif kept.problem:
+                problem_s = problem_s or time.monotonic()
+                if (kept.is_full or isinstance(failure, NoSpace)) and time.monotonic() - problem_s > FULL_S:
+                    reason = kept.problem if kept.is_full else failure
+                    raise ResourceExhausted(f"there is no room for two copies: {reason}; free disk space")
+                if time.monotonic() - problem_s > self._masters.timeout_s:
+                    raise Unavailable(f"it cannot be stored on two machines: {failure or kept.problem}")
+                time.sleep(RETRY_S)
+
+    def confirm(self, lease: Lease) -> str:
+        """Return why the blobs of a lease are gone; "" if they are there. Raises TiflowError."""
+        if (request := self.leases.request_of(lease)) is None:
+            return "its client was closed"
+        until_s = time.monotonic() + REPORTED_S
+        while self.leases.may_have_expired(lease):
+            self._masters.call(request)
+            if all(self._masters.call(api.FindBlobs(request.project, request.blobs)).holders):
+                lease.was_interrupted = False
+                break
+            if time.monotonic() > until_s:
+                return f"it is no longer in the cluster: {_WHY_GONE}"
+            time.sleep(RETRY_S)
+        return ""
+
+    def adopt(self, project: str, blob: Blob, result: ResultFile) -> Lease | None:
+        """Turn a result into a blob, which does not pass through this process. Return None if that fails."""
+        lease = Lease()
+        request = api.KeepBlobs(lease.id, project, (blob,), result=result)
+        try:
+            while not (kept := self._keep(lease, request)).is_safe:
+                if kept.missing or kept.problem:
+                    return None
+        except TiflowError:
+            return None
+        return lease
+
+    def _keep(self, lease: Lease, request: api.KeepBlobs) -> Kept:
+        try:
+            kept = self._masters.call(request)
+        except ResourceExhausted:
+            self.leases.end()  # handles may have been deleted just before
+            kept = self._masters.call(request)
+        if self.leases.request_of(lease) is None:
+            self.leases.hold(lease, request, kept.lease_ms)
+        return kept
+
+    def _write(self, route: Route, project: str, blobs: Mapping[Blob, Read], bar: ProgressBar, name: str) -> None:
+        todo, offset = list(blobs)[::-1], 0
+        done_bytes, total_bytes = 0, sum(blob.size_bytes for blob in blobs)
+        while todo:
+            parts, left = [], PART_BYTES
+            while todo and left:
+                blob = todo.pop()
+                data = blobs[blob](offset, min(left, blob.size_bytes - offset))
+                parts.append(Part(blob, offset, data))
+                left, offset, done_bytes = left - len(data), 0, done_bytes + len(data)
+            try:
+                offset = self._executors.ask_holder(route, api.WriteBlobs(route.holder, project, tuple(parts)))
+            except InvalidArgument as error:
+                raise InvalidArgument(f"it has changed meanwhile ({error})") from None
+            if offset < blob.size_bytes:
+                todo.append(blob)
+            else:
+                offset = 0
+            bar.show(done_bytes, total_bytes, f"sending {name}, {terminal.size(total_bytes)}")
+
+    def read(self, project: str, blob: Blob) -> bytearray:
+        """Return the content of a blob. Raises NotFound if no holder has it, and Unavailable."""
+        data, failure = bytearray(), None
+        project = self.resolve(project)  # an executor knows only the project in the ticket
+        until_s = time.monotonic() + self._masters.timeout_s
+        while time.monotonic() < until_s:
+            sources = self._masters.call(api.FindBlobs(project, (blob,)))
+            for route in (sources.routes[at] for at in sources.holders[0]):
+                before = len(data)
+                try:
+                    self._read(route, project, blob, data)
+                    return data
+                except (Unavailable, NotFound) as error:
+                    failure = error
+                if len(data) > before:
+                    until_s = time.monotonic() + self._masters.timeout_s
+            time.sleep(RETRY_S)
+        if failure is not None:
+            raise Unavailable(f"the value ({terminal.size(blob.size_bytes)}) cannot be fetched: {failure}")
+        raise NotFound(f"the value ({terminal.size(blob.size_bytes)}) is no longer in the cluster: {_WHY_GONE}")
+
+    def _read(self, route: Route, project: str, blob: Blob, data: bytearray) -> None:
+        while len(data) < blob.size_bytes:
+            parts = self._executors.ask_holder(route, api.ReadBlobs(route.holder, project, (blob,), len(data)))
+            if not (parts and parts[0].data):
+                raise Unavailable(f"{route.address} has sent no data")
+            data += parts[0].data
+        if hashlib.sha256(data).hexdigest() != blob.sha256:
+            data.clear()
+            raise Unavailable(f"the data from {route.address} is damaged")
+
+
+def _has_terminal() -> bool:
+    """Only the main thread draws: two bars would overwrite each other."""
+    try:
+        return threading.current_thread() is threading.main_thread() and sys.stderr.isatty()
+    except (AttributeError, ValueError):
+        return False

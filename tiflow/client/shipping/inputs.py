@@ -1,0 +1,134 @@
+"""Finds the files that `inputs` and `stdin` name on this machine. Functions raise InvalidArgument and OSError."""
+
+import glob
+import io
+import os
+import pickle
+import posixpath
+import stat
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from msgspec import Raw, msgpack
+
+from tiflow.client.shipping.packing import Source, file_source
+from tiflow.python.encoding import Pickled
+from tiflow.spec import packs, placeholders
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.items import item_text
+from tiflow.spec.model import TASK_FILES_MAX, Files, GroupSpec
+from tiflow.spec.paths import for_executors, with_slashes
+
+FILES_MAX = 1_000_000  #: inputs of all tasks of a group that depend on the task
+
+
+def shared_inputs(files: Files, start: str) -> list[Source]:
+    """Return what all tasks get. `start`: where they start in their directory."""
+    patterns = [_expanded(one, files.base) for one in files.inputs if not placeholders.has_any(one)]
+    found = _matches(patterns, files.base, start)
+    if files.stdin_data:
+        found.append(Source(packs.STDIN, "", size_bytes=len(files.stdin_data), data=files.stdin_data))
+    elif not placeholders.has_any(files.stdin + files.stdin_file):
+        found += _stdin(files.stdin, files.stdin_file, files.base)
+    return found
+
+
+def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]:
+    """Return what each task gets in addition; [] if nothing depends on the task."""
+    patterns = [_expanded(one, files.base) for one in files.inputs if placeholders.has_any(one)]
+    has_stdin = placeholders.has_any(files.stdin + files.stdin_file)
+    if not (patterns or has_stdin):
+        return []
+    key = "inputs" if patterns else "stdin"
+    if group.items_from:
+        raise InvalidField(key, "cannot have {item} or {index} if a schedule reads its items at each run; list them")
+    tasks: list[list[Source]] = []
+    count = 0
+    for index, item in enumerate(_items(group, [*patterns, files.stdin, files.stdin_file])):
+        found = _matches([placeholders.fill(one, glob.escape(item), index) for one in patterns], files.base, start)
+        if has_stdin:
+            text, file = (placeholders.fill(one, item, index) for one in (files.stdin, files.stdin_file))
+            found += _stdin(text, file, files.base)
+        tasks.append(found)
+        if (count := count + len(found)) > FILES_MAX or group.count > FILES_MAX:
+            raise InvalidField(key, f"must be at most {FILES_MAX} files for all tasks together; split the job")
+    return tasks
+
+
+def _expanded(pattern: str, base: str) -> str:
+    """Replace `~`. Tasks know their files only by relative names."""
+    path = os.path.expanduser(pattern) if pattern.startswith("~") and "\0" not in pattern else pattern
+    return pattern if path == pattern else path.removeprefix(os.path.join(base, ""))
+
+
+def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
+    if not (group.items and any(map(placeholders.count_items, templates))):
+        yield from map(str, range(group.count))
+        return
+    for block in group.items:
+        for item in msgpack.decode(block, type=list[Raw]):
+            try:
+                yield _text(item)
+            except (ValueError, TypeError, pickle.UnpicklingError):
+                raise InvalidField("items", "must be strings, paths or numbers, because inputs have {item}") from None
+
+
+def _text(item: Raw) -> str:
+    if isinstance(value := msgpack.decode(item), msgpack.Ext):
+        return str(os.fspath(_PathLoader(io.BytesIO(Pickled.of(value).pickle)).load()))
+    return item_text(item)
+
+
+class _PathLoader(pickle.Unpickler):
+    """Loads only paths, because loading other items could run code of the user."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] != "pathlib":
+            raise pickle.UnpicklingError(name)
+        return super().find_class(module, name)
+
+
+def _stdin(text: str, file: str, base: str) -> list[Source]:
+    if file:
+        if not stat.S_ISREG((status := os.stat(path := os.path.join(base, os.path.expanduser(file)))).st_mode):
+            raise InvalidField("stdin_file", "must be a regular file", path)
+        return [Source(packs.STDIN, "", path, status.st_size)]
+    data = text.encode(errors="surrogateescape")
+    return [Source(packs.STDIN, "", size_bytes=len(data), data=data)] if data else []
+
+
+def _matches(patterns: Sequence[str], base: str, start: str) -> list[Source]:
+    found: dict[str, Source] = {}
+    for pattern in map(with_slashes, patterns):
+        if not pattern or for_executors(pattern).startswith("/") or ".." in pattern.split("/") or "\0" in pattern:
+            raise InvalidField("inputs", f"must be a relative name below {base}, which tasks use, too", pattern)
+        is_found = False
+        for name in glob.iglob(pattern, root_dir=base, recursive=True):
+            is_found = True
+            sent_name = posixpath.normpath(posixpath.join(start, with_slashes(name)))
+            for source in _below(sent_name, os.path.join(base, name)):
+                found[source.name] = source
+                if len(found) > TASK_FILES_MAX:
+                    reason = f"must be at most {TASK_FILES_MAX} files for a task; send an archive of them"
+                    raise InvalidField("inputs", reason, pattern)
+        if not is_found:
+            raise InvalidField("inputs", f"matches no file in {base}; correct or remove it", pattern)
+    return [found[name] for name in sorted(found) if name != "."]
+
+
+def _below(name: str, path: str) -> Iterator[Source]:
+    """Yield a file, or a directory with all that it contains. Links are followed."""
+    pending: list[tuple[str, str, tuple[tuple[int, int], ...]]] = [(name, path, ())]
+    while pending:
+        name, path, parents = pending.pop()
+        status = os.stat(path)
+        if stat.S_ISREG(status.st_mode):
+            yield file_source(name, path, status)
+        elif not stat.S_ISDIR(status.st_mode):
+            raise InvalidField("inputs", "must be a regular file or a directory", path)
+        elif (identity := (status.st_dev, status.st_ino)) in parents:
+            raise InvalidField("inputs", "is a link to a directory that contains it; name the files instead", path)
+        else:
+            yield Source(packs.DIRECTORY, name)
+            parents = (*parents, identity)
+            pending += [(posixpath.normpath(f"{name}/{one}"), f"{path}/{one}", parents) for one in os.listdir(path)]

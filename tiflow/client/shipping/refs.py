@@ -1,0 +1,233 @@
+"""Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
+
+import asyncio
+import weakref
+from collections.abc import Iterable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from msgspec.structs import replace
+
+from tiflow.base import terminal
+from tiflow.client.shipping.uploads import Upload
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
+from tiflow.python import calls, packing, pickler
+from tiflow.python.packing import Package
+from tiflow.spec.failures import describe
+from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
+
+T = TypeVar("T")
+
+HANDLE_BYTES_MAX = 128  #: of the part of a handle that each call repeats in the log
+BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are for its items and its code
+_NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
+
+
+class Handle(packing.Reference, Generic[T]):
+    """A value that is stored in the cluster, returned by `Client.put`.
+
+    Pass it to tasks like the value itself, also inside of lists or objects. Each task gets its own copy of the value.
+    The cluster keeps the value until the handle is deleted or its client is closed, and its jobs no longer need it.
+    """
+
+    def __init__(self, package: Package, upload: Upload) -> None:
+        self._package, self._upload = package, upload
+        self._short = package  #: what calls contain
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the stored value."""
+        inline = (len(one) for one in self._package.sections if isinstance(one, bytes))
+        return sum(inline) + sum(blob.size_bytes for blob in self._package.blobs())
+
+    def get(self) -> T:
+        """Fetch a copy of the value.
+
+        Raises:
+            NotFound: The cluster no longer has it.
+            Unavailable: The machines that have it do not answer.
+        """
+        value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project))
+        return value
+
+    def __repr__(self) -> str:
+        return f"<tiflow.Handle of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
+
+
+def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Handle[T]:
+    """Add a value to an upload, which the caller must flush. Raises TiflowError."""
+    if isinstance(value, Handle):
+        raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the handle to tasks")
+    try:
+        package = pickler.pack(value, packing.Writer(upload, "the value"))
+    except TiflowError:
+        raise
+    except Exception as error:  # a user's __reduce__ may raise anything
+        raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
+    if package.inputs:
+        raise InvalidArgument("the value contains a handle or a future; pass these to tasks without `put`")
+    handle = Handle[T](package, upload)
+    handle._short = packing.shorten(package, bytes_max, upload, "the value")
+    return handle
+
+
+def of_outcome(outcome: bytes | Blob, upload: Upload) -> Handle[Any]:
+    """Return a handle for the encoded outcome of a call."""
+    if isinstance(outcome, bytes) and len(outcome) > INLINE_BYTES_MAX:
+        outcome = upload.add(outcome, name="the result of a call")
+    return Handle(Package([outcome], kind="outcome"), upload)
+
+
+class InputFuture(Future[Any]):
+    """A future that can provide its value for other calls without pickling it again."""
+
+    is_input = False  #: whether a call waits for it
+    outcome: bytes | Handle[Any] | None = None  #: if it was an input when it ended, and has succeeded
+
+
+class Packed:
+    """A package whose inputs may be futures that are not done. Its blobs last as long as this object."""
+
+    def __init__(self, package: Package, upload: Upload) -> None:
+        self.package, self.upload = package, upload
+        self._content = package.sections, package.buffers, list(map(weakref.ref, package.inputs))
+
+    def __eq__(self, other: object) -> bool:
+        """Whether the pickles are the same, and refer to the same handles and futures."""
+        return isinstance(other, Packed) and self._content == other._content
+
+    def waits_for(self) -> list[Future[Any]]:
+        return [one for one in self.package.inputs if isinstance(one, Future)]
+
+    def encode(self) -> tuple[bytes, list[Blob]]:
+        """Wait for the futures, and return the package with its blobs, which are stored after `upload.flush`.
+        Raises TiflowError, and the exceptions of the futures."""
+        handles = [self._checked(self._handle(one)) for one in self.package.inputs]
+        self.package.inputs[:] = handles  # frees the futures
+        whole = replace(self.package, inputs=[one._short for one in handles])
+        short = packing.shorten(whole, INLINE_BYTES_MAX, self.upload, "the arguments")
+        packages = (short, whole, *(one._package for one in handles))
+        data, blobs = packing.encode(short), list(dict.fromkeys(blob for one in packages for blob in one.blobs()))
+        if len(blobs) > BLOBS_MAX:
+            raise InvalidArgument(
+                f"a call may have at most {BLOBS_MAX} large values, got {len(blobs)}; combine them in several steps"
+            )
+        return data, blobs
+
+    def take_results(self) -> None:
+        """Replace the futures that have succeeded, because their values may change later."""
+        self.package.inputs[:] = map(_bridged, self.package.inputs)
+        for at, one in enumerate(self.package.inputs):
+            if isinstance(one, InputFuture):
+                one.is_input = True
+            if isinstance(one, Future) and one.done() and not one.cancelled() and Future.exception(one) is None:
+                is_left = isinstance(one, InputFuture) and isinstance(one.outcome, Handle)
+                self.package.inputs[at] = self._handle(one) if is_left else self._put(one.result())
+
+    def _handle(self, source: Handle[Any] | Future[Any]) -> Handle[Any]:
+        if isinstance(source, Handle):
+            return source
+        if isinstance(source, _Bridge) and not source.done() and source.loop is asyncio._get_running_loop():
+            raise InvalidArgument("waiting for a future of asyncio would block its event loop; await it first")
+        if (error := Future.exception(source)) is not None:
+            raise error
+        outcome = source.outcome if isinstance(source, InputFuture) else None
+        if isinstance(outcome, Handle) and _is_same_place(outcome._upload, self.upload):
+            return outcome
+        if isinstance(outcome, bytes):
+            return of_outcome(outcome, self.upload)
+        return self._put(source.result())
+
+    def _put(self, value: object) -> Handle[Any]:
+        return put(value, self.upload, INLINE_BYTES_MAX)
+
+    def _checked(self, handle: Handle[Any]) -> Handle[Any]:
+        upload = handle._upload
+        if upload is not self.upload:
+            if reason := next(filter(None, map(upload.blobs.confirm, upload.leases)), ""):
+                raise FailedPrecondition(f"{handle!r}: {reason}; put the value again")
+            if not _is_same_place(upload, self.upload):
+                raise InvalidArgument(
+                    f"{handle!r}: belongs to another project or cluster than this job, which is in project "
+                    f"{self.upload.project}; put the value with the client of the job, and with project=..."
+                )
+            self.upload.used.append(handle)
+        return handle
+
+
+class _Bridge(Future[Any]):
+    """A future that ends with one of asyncio."""
+
+    def __init__(self, source: asyncio.Future[Any]) -> None:
+        super().__init__()
+        self.loop = source.get_loop()
+        if source.done():
+            self._copy(source)
+        else:
+            self.loop.call_soon_threadsafe(source.add_done_callback, self._copy)
+
+    def _copy(self, source: asyncio.Future[Any]) -> None:
+        if source.cancelled():
+            self.cancel()
+        elif (error := source.exception()) is not None:
+            self.set_exception(error)
+        else:
+            self.set_result(source.result())
+
+
+def _bridged(source: Any) -> Any:
+    return _Bridge(source) if asyncio.isfuture(source) else source
+
+
+def _is_same_place(one: Upload, other: Upload) -> bool:
+    is_same_cluster = one.blobs is other.blobs or bool(one.blobs.addresses & other.blobs.addresses)
+    if one.blobs is other.blobs and one.project == other.project:
+        return True
+    return is_same_cluster and one.blobs.resolve(one.project) == other.blobs.resolve(other.project)
+
+
+class Packer:
+    """See `calls.Packer`. `upload` may be replaced between two calls."""
+
+    def __init__(self, upload: Upload, inline_bytes: int = INLINE_BYTES_MAX) -> None:
+        self.upload, self.inline_bytes = upload, inline_bytes
+
+    def pack(
+        self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
+    ) -> tuple[Packed | bytes, pickler.Pickler]:
+        upload = self.upload
+        parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
+        package, used = pickler.pack_for_call(value, packing.Writer(upload, name), first, parts)
+        packed = Packed(package, upload)
+        packed.take_results()
+        return packed, used
+
+
+class Attachments:
+    """Collects which tasks of a group need which blobs."""
+
+    def __init__(self) -> None:
+        self._ranges: dict[Blob, tuple[int, int]] = {}
+
+    def __len__(self) -> int:
+        return len(self._ranges)
+
+    def add(self, blobs: Iterable[Blob], index: int | None = None) -> None:
+        """Note that a task, or with None all of them, need blobs. Indexes must not decrease."""
+        for blob in blobs:
+            start, stop = self._ranges.get(blob, (index or 0, 1))
+            self._ranges[blob] = (0, 0) if index is None or not stop else (start, index + 1)
+
+    def encode(self, pickled: Packed | bytes, index: int | None = None) -> bytes:
+        """Return the bytes for a spec, and add their blobs. Raises as `Packed.encode`."""
+        data, blobs = (pickled, []) if isinstance(pickled, bytes) else pickled.encode()
+        self.add(blobs, index)
+        if len(self) > BLOBS_MAX:
+            raise InvalidArgument(
+                f"a job may have at most {BLOBS_MAX} large values; use a pool (`Client.executor`), or several jobs"
+            )
+        return data
+
+    def result(self) -> tuple[Attachment, ...]:
+        return tuple(Attachment(blob, "value", *tasks) for blob, tasks in self._ranges.items())

@@ -1,0 +1,173 @@
+"""Sends `working_dir`, `inputs` and `stdin` of a group, and makes its paths refer to the copies of its tasks."""
+
+import hashlib
+import importlib.util
+import marshal
+import os
+import posixpath
+import sys
+import warnings
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from pathlib import PurePath
+
+from msgspec.structs import replace
+
+from tiflow.client.shipping import inputs, working_dir
+from tiflow.client.shipping.packing import Packer, Source
+from tiflow.client.shipping.sent_paths import with_paths_of_executors
+from tiflow.client.shipping.uploads import Upload
+from tiflow.errors import InvalidArgument
+from tiflow.spec import packs, placeholders
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.model import Call, Command, Files, Framework, GroupSpec, Python, Work
+from tiflow.spec.paths import NOWHERE, is_of_executors, with_slashes
+from tiflow.spec.validate import check_files
+
+COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile
+COMPILED_BYTES_MAX = 8 << 20  #: of all modules, because the submission waits for them
+_CHECKED_BY_HASH = (0b11).to_bytes(4, "little")  #: flags of a bytecode file; see PEP 552
+
+
+def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
+    """Return the group with its files as attachments. Raises TiflowError."""
+    files = group.files
+    if files is None or files.is_sent:
+        return group
+    check_files(with_paths_of_executors(group))
+    places, packer = _Places(files), Packer(upload)
+    try:
+        shared = inputs.shared_inputs(files, places.start)
+        code = working_dir.list_files(places.root, {one.name for one in shared}) if files.working_dir else []
+        own = inputs.own_inputs(group, files, places.start)
+        work = places.map_work(group.work, [code, shared, *own]) if files.has_directory else group.work
+        code, shared, own = _merge(places.root, code, shared, own)
+        if files.has_directory:
+            packer.add_shared([*code, *[Source(packs.DIRECTORY, places.start)] * bool(places.start)], "working_dir")
+        if isinstance(work, Python | Call):
+            packer.add_shared(list(_bytecode(code)), "bytecode")
+        packer.add_shared(shared, "inputs")
+        packer.add_each(own)
+        packer.finish()
+    except OSError as error:
+        raise InvalidArgument(f"{error.filename}: cannot be sent to the tasks: {error.strerror or error}") from None
+    if isinstance(work, Framework):  # an update replaces the workers if their path differs
+        digest = hashlib.sha256(repr(packer.attachments).encode())
+        work = replace(work, path=(*work.path, f"{NOWHERE}/{digest.hexdigest()[:16]}"))
+    files = replace(files, has_src=_has_src({source.name for source in code}))
+    return replace(
+        group,
+        work=work,
+        directory="" if files.has_directory else group.directory,
+        files=replace(files, stdin="", stdin_data=b"", start=places.start, is_sent=True),
+        attachments=(*group.attachments, *packer.attachments),
+    )
+
+
+def _merge(
+    root: str, code: list[Source], shared: list[Source], own: list[list[Source]]
+) -> tuple[list[Source], list[Source], list[list[Source]]]:
+    """Return the same files so that none replaces another. An input behind a link of `code` goes where the link
+    leads. If that is outside of the copy, the input is sent instead of the link."""
+    links = {one.name for one in code if one.kind == packs.LINK}
+    replaced: set[str] = set()
+
+    def place(source: Source) -> Source:
+        parts, at = source.name.split("/"), 0
+        while links and (at := at + 1) <= len(parts):
+            if (link := "/".join(parts[:at])) in links:
+                if not (target := PurePath(os.path.realpath(f"{root}/{link}"))).is_relative_to(root):
+                    replaced.add(link)
+                    break
+                parts, at = [*target.relative_to(root).parts, *parts[at:]], 0
+        return source._replace(name="/".join(parts)) if links else source
+
+    def new(sources: list[Source], known: set[str]) -> list[Source]:
+        placed = {one.name: one for one in map(place, sources) if one.name or one.kind == packs.STDIN}
+        return [one for name, one in placed.items() if name not in known]
+
+    known = {one.name for one in code} - links
+    shared = new(shared, known)
+    known |= {one.name for one in shared}
+    own = [new(sources, known) for sources in own]
+    return [one for one in code if one.name not in replaced], shared, own
+
+
+class _Places:
+    """Maps paths of this machine to paths that are relative to the directory in which tasks start."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        #: the directory of which the own directory of a task is a copy
+        self.root = os.path.realpath(files.working_dir or files.base)
+        self.start = "" if (name := self._name_of(files.base)) in (None, ".") else str(name)
+
+    def map_work(self, work: Work, sent: Sequence[Sequence[Source]]) -> Work:
+        names = {source.name for sources in sent for source in sources}
+        if isinstance(work, Command):
+            return self._map_command(work, names)
+        return replace(work, path=self._map_path(work.path, names)) if self._files.working_dir else work
+
+    def _map_command(self, work: Command, names: set[str]) -> Command:
+        program, cwd = work.argv[0], work.cwd
+        if (name := self._name_of(program)) is not None:
+            if name in names or placeholders.has_any(name):
+                program = f"./{self._from_start(name)}"
+            elif self._files.working_dir:
+                reason = "is not among the files that are sent; if it exists but is ignored, name it in inputs"
+                raise InvalidField("argv", reason, program)
+        if (name := self._name_of(cwd)) is not None:
+            cwd = self._from_start(name)
+        elif os.path.isabs(cwd) or is_of_executors(cwd):
+            raise InvalidField("cwd", f"must be in {self.root}, of which tasks get a copy", cwd)
+        return replace(work, argv=(program, *work.argv[1:]), cwd=cwd)
+
+    def _map_path(self, path: Sequence[str], names: set[str]) -> tuple[str, ...]:
+        own = [name for name in map(self._name_of, path) if name is not None]
+        own += [".", *["src"] * _has_src(names)]
+        # through a parent of the directory, tasks would import the original
+        others = [one for one in path if not PurePath(self.root).is_relative_to(os.path.realpath(one))]
+        others = [one for one in others if self._name_of(one) is None]
+        return (*dict.fromkeys(map(self._from_start, own)), *others)
+
+    def _name_of(self, path: str) -> str | None:
+        """Return the name of a path in the copy; None if it is not part of it."""
+        if not os.path.isabs(path) or is_of_executors(path):
+            return None
+        path = os.path.normpath(path)
+        # `root` has no links, and `path` may have some on its way there
+        for parent in reversed([PurePath(path), *PurePath(path).parents]):
+            if (real := PurePath(os.path.realpath(parent))).is_relative_to(self.root):
+                inside = str(real / os.path.relpath(path, parent))
+                name = with_slashes(os.path.relpath(inside, self.root))
+                return None if working_dir.is_in_environment(inside, self.root) else name
+        return None
+
+    def _from_start(self, name: str) -> str:
+        return posixpath.relpath(f"/{name}", f"/{self.start}")
+
+
+def _has_src(names: set[str]) -> bool:
+    return "src" in names and "src/__init__.py" not in names
+
+
+def _bytecode(code: Sequence[Source]) -> Iterator[Source]:
+    """Compile the largest modules here, and not in each worker process. Other Python versions ignore the result."""
+    left = COMPILED_BYTES_MAX
+    for source in sorted(code, key=lambda one: -one.size_bytes):
+        if source.name.endswith(".py") and COMPILED_BYTES_MIN <= source.size_bytes <= left:
+            left -= source.size_bytes
+            if data := _compile(source.name, source.read()):
+                directory, name = posixpath.split(source.name)
+                name = f"{name.removesuffix('.py')}.{sys.implementation.cache_tag}.pyc"
+                yield Source(packs.FILE, posixpath.join(directory, packs.BYTECODE_DIR, name), "", len(data), data)
+
+
+@lru_cache(COMPILED_BYTES_MAX // COMPILED_BYTES_MIN // 4)
+def _compile(name: str, text: bytes) -> bytes:
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            code = compile(text, name, "exec", dont_inherit=True, optimize=0)
+    except (SyntaxError, ValueError, RecursionError, MemoryError):  # a task that imports it reports this
+        return b""
+    return importlib.util.MAGIC_NUMBER + _CHECKED_BY_HASH + importlib.util.source_hash(text) + marshal.dumps(code)

@@ -1,0 +1,62 @@
+"""Sends what a group of tasks needs from this machine to the stores of the cluster."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from msgspec.structs import replace
+
+from tiflow.client import submission
+from tiflow.client.shipping.sent_paths import with_paths_of_executors
+from tiflow.client.shipping.uploads import Upload
+from tiflow.spec.follow_ups import changed
+from tiflow.spec.items import paginate
+from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.packages import files_of
+from tiflow.spec.validate import check_group
+
+
+def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
+    """Return the job as masters accept it. Its blobs are in the cluster after `upload.flush`. Raises TiflowError."""
+    return changed(spec, lambda one: replace(one, groups=tuple(ship(group, upload) for group in one.groups)))
+
+
+def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
+    """Like `ship_job`, for one group. A pool calls it once, for the fields that all its groups have in common."""
+    if group.files is not None:
+        from tiflow.client.shipping.sent_files import ship_files  # only now: most jobs do not need it
+
+        group = ship_files(group, upload)
+    return _with_pages(with_paths_of_executors(_with_packages(group, upload)), upload)
+
+
+def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
+    """Move a long list of items out of the spec. Masters do not read pages, so the items are checked here."""
+    if sum(map(len, group.items)) <= INLINE_BYTES_MAX or not isinstance(group.work, Command | Python):
+        return group
+    check_group(group)
+    pages = (
+        Attachment(upload.add(*parts, name="the list of items"), "items", start, stop)
+        for start, stop, parts in paginate(group.items)
+    )
+    return replace(group, items=(), attachments=(*group.attachments, *pages))
+
+
+@contextmanager
+def shipped(spec: JobSpec, upload: Upload, id: str = "") -> Iterator[JobSpec]:
+    """Provide a checked job whose blobs are in the cluster until the end of the block. `id`: for the check, if the
+    job has none yet. Raises TiflowError."""
+    with upload:
+        spec = ship_job(spec, upload)
+        submission.check(replace(spec, id=id) if id else spec)
+        upload.flush()
+        yield spec
+
+
+def _with_packages(group: GroupSpec, upload: Upload) -> GroupSpec:
+    if group.packages is None or not group.packages.file or files_of(group) is not None:
+        return group
+    from tiflow.client.shipping.package_files import read_package_files
+
+    working_dir = group.files.working_dir if group.files else ""
+    blob = upload.add(read_package_files(group.packages.file, working_dir), name=group.packages.file)
+    return replace(group, attachments=(*group.attachments, Attachment(blob, "packages")))

@@ -1,0 +1,111 @@
+"""Collects blobs that belong together, and keeps them in the cluster until a job refers to them."""
+
+import hashlib
+import os
+import threading
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Any, BinaryIO, Self
+
+from tiflow.client.shipping.blobs import Blobs, Read
+from tiflow.client.shipping.leases import Lease
+from tiflow.errors import InvalidArgument, TiflowError
+from tiflow.spec.blobs import BLOBS_PER_REQUEST
+from tiflow.spec.model import Blob
+
+ALONE_BYTES = 8 << 20  #: a larger blob is sent at once. Smaller ones are copied, and sent together
+PENDING_BYTES_MAX = 16 << 20
+
+
+class Upload:
+    """Blobs of one project. The cluster keeps them as long as this object exists, or until the end of its `with`
+    block. Thread-safe. Methods raise the errors of `Blobs.store`.
+
+    With `dry_run`, nothing is sent.
+    """
+
+    def __init__(self, blobs: Blobs, project: str, *, dry_run: bool = False) -> None:
+        self.blobs, self.project = blobs, project
+        self.leases: list[Lease] = []
+        self.used: list[object] = []  #: handles that must last as long
+        self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
+        self.dry_run = dry_run
+        self._lock = threading.RLock()
+        self._known: set[Blob] = set()
+        self._pending: dict[Blob, Read] = {}
+        self._pending_bytes = 0
+        self._name = ""  #: of the pending blobs
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self.leases:
+            self.blobs.leases.end(*(lease.id for lease in self.leases))
+
+    def another(self) -> "Upload":
+        """Return an empty upload for the same project."""
+        return Upload(self.blobs, self.project)
+
+    def add(self, *parts: Any, name: str = "") -> Blob:
+        """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
+        views, digest = [memoryview(part).cast("B") for part in parts if memoryview(part).nbytes], hashlib.sha256()
+        for view in views:
+            digest.update(view)
+        blob = Blob(digest.hexdigest(), sum(map(len, views)))
+        if blob in self._known or self.dry_run:
+            return blob
+        if blob.size_bytes > ALONE_BYTES:
+            self._send({blob: partial(_read_views, views, list(accumulate(map(len, views), initial=0)))}, name)
+            return blob
+        data = b"".join(views)
+        with self._lock:
+            self._known.add(blob)
+            self._pending[blob] = lambda offset, size: data[offset : offset + size]
+            self._pending_bytes += len(data)
+            self._name = name if self._name in ("", name) else "data"
+            if self._pending_bytes > PENDING_BYTES_MAX or len(self._pending) == BLOBS_PER_REQUEST:
+                self.flush()
+        return blob
+
+    def add_file(self, path: str, name: str = "") -> Blob:
+        """Add the content of a file, which may change afterwards. Also raises OSError."""
+        with open(path, "rb") as file:
+            if os.fstat(file.fileno()).st_size <= ALONE_BYTES:
+                return self.add(file.read(), name=name or path)
+            blob = Blob(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
+            if not (blob in self._known or self.dry_run):
+                self._send({blob: partial(_read_file, file, threading.Lock())}, name or path)
+        return blob
+
+    def flush(self) -> None:
+        """Wait until all blobs are on two machines."""
+        with self._lock:
+            try:
+                if self._pending:
+                    self._send(self._pending, self._name)
+            except TiflowError as error:
+                self.error = error
+            self._pending, self._pending_bytes, self._name = {}, 0, ""
+            if self.error is not None:
+                raise type(self.error)(*self.error.args)
+
+    def _send(self, blobs: dict[Blob, Read], name: str) -> None:
+        self.leases.append(self.blobs.store(self.project, blobs, name or "data"))
+        self._known.update(blobs)
+
+
+def _read_views(views: Sequence[memoryview], starts: Sequence[int], offset: int, size: int) -> bytes:
+    first, last = bisect_right(starts, offset) - 1, bisect_right(starts, offset + size - 1)
+    return b"".join(views[at][max(0, offset - starts[at]) : offset + size - starts[at]] for at in range(first, last))
+
+
+def _read_file(file: BinaryIO, lock: threading.Lock, offset: int, size: int) -> bytes:
+    with lock:  # Windows has no `os.pread`
+        file.seek(offset)
+        data = file.read(size)
+    if len(data) < size:
+        raise InvalidArgument("it has changed meanwhile")
+    return data

@@ -1,0 +1,135 @@
+"""Chooses the files of a project's directory that are sent as `working_dir`."""
+
+import logging
+import os
+import re
+import stat
+from collections import Counter
+from collections.abc import Container, Iterator
+from itertools import chain
+from pathlib import Path
+
+from tiflow.base import terminal
+from tiflow.client.shipping.credentials import has_credentials
+from tiflow.client.shipping.ignore_rules import Rule, is_ignored, parse
+from tiflow.client.shipping.packing import Source, file_source
+from tiflow.errors import InvalidArgument
+from tiflow.security.files import config_dir
+from tiflow.spec import packs
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.paths import for_executors, with_slashes
+
+FILES_MAX = 10_000  #: each command copies them
+BYTES_MAX = 512 << 20
+_NAMED_MAX = 5
+_IGNORE_FILES = (".gitignore", ".tiflowignore")  #: the later one wins
+_NEVER = (".git", "local-key", packs.BYTECODE_DIR)
+_ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
+_DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
+_REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
+#: the target of a link that stands for a large file in the copy of a task; see `exec.data.layout`
+_is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
+
+
+def list_files(root: str, named: Container[str] = ()) -> list[Source]:
+    """Return the files, links and directories to send, in a fixed order. `named`: what `inputs` sends on purpose.
+    Raises InvalidArgument, OSError."""
+    if not os.path.isdir(root):
+        raise InvalidField("working_dir", "must be a directory on this machine", root)
+    if _is_one_of(root, _DATA_DIRS):
+        raise InvalidField("working_dir", "is a data directory of tiflow; keep the code in another one", root)
+    found: list[Source] = []
+    for source in _walk(root):
+        found.append(source)
+        if len(found) > FILES_MAX:
+            counts = Counter(one.name.partition("/")[0] for one in found).most_common(_NAMED_MAX)
+            most = ", ".join(f"{name} ({count})" for name, count in counts)
+            reason = f"must have at most {FILES_MAX} files and directories; the first of them are in {most}"
+            raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
+    if (total := sum(one.size_bytes for one in found)) > BYTES_MAX:
+        largest = sorted(found, key=lambda one: -one.size_bytes)[:_NAMED_MAX]
+        most = ", ".join(f"{one.name} ({terminal.size(one.size_bytes)})" for one in largest if one.size_bytes)
+        reason = (
+            f"must have at most {terminal.size(BYTES_MAX)}, got {terminal.size(total)}; the largest files are {most}"
+        )
+        raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
+    if keys := [one.name for one in found if one.name not in named and has_credentials(one)]:
+        logging.getLogger(__name__).warning(
+            "working_dir: credentials are not sent: %s; pass them as secrets, name them in inputs to send them, or "
+            "list them in .gitignore",
+            ", ".join(keys[:_NAMED_MAX]),
+        )
+    return [one for one in found if one.name not in keys]
+
+
+def is_in_environment(path: str, root: str) -> bool:
+    """Whether a path is part of a virtual environment below `root`."""
+    parents = (str(one) for one in Path(path).parents if one.is_relative_to(root) and str(one) != root)
+    return any(_is_one_of(parent, _ENVIRONMENTS) for parent in parents)
+
+
+def _walk(root: str) -> Iterator[Source]:
+    pending, settings = [(root, _outer_rules(root))], os.path.realpath(config_dir())
+    while pending:
+        directory, rules = pending.pop()
+        rules += _rules_in(directory)
+        for found in sorted(os.scandir(directory), key=lambda one: one.name):
+            is_directory = found.is_dir(follow_symlinks=False)
+            if found.name in _NEVER or is_ignored(found.path, rules, is_directory=is_directory):
+                continue
+            if found.path == settings or (
+                os.path.isdir(found.path) and _is_one_of(found.path, _ENVIRONMENTS + _DATA_DIRS)
+            ):
+                continue
+            name, status = with_slashes(found.path[len(root) :]).lstrip("/"), found.stat(follow_symlinks=False)
+            if stat.S_ISLNK(status.st_mode) and _is_stored(os.readlink(found.path)):
+                status = found.stat()
+            if is_directory:
+                pending.append((found.path, rules))
+                yield Source(packs.DIRECTORY, name)
+            elif stat.S_ISLNK(status.st_mode):
+                yield Source(packs.LINK, name, _link_target(found.path, root))
+            elif stat.S_ISREG(status.st_mode):
+                yield file_source(name, found.path, status)
+
+
+def _link_target(link: str, root: str) -> str:
+    """A link into the directory leads into the copy. Other absolute links name a place on the executors."""
+    written, target = os.readlink(link), os.path.realpath(link)
+    if Path(target).is_relative_to(root):
+        return with_slashes(os.path.relpath(target, os.path.dirname(link)))
+    if os.path.isabs(written) or Path(os.path.normpath(Path(link).parent / written)).is_relative_to(root):
+        return with_slashes(for_executors(written))
+    raise InvalidArgument(
+        f"{link}: is a link to {written}, which is outside of the directory that is sent, {root}; send a directory "
+        "that contains both, or list the link in .tiflowignore and name it in inputs, which follow links"
+    )
+
+
+def _outer_rules(root: str) -> tuple[Rule, ...]:
+    """Return the rules that a repository has above `root`. If they ignore `root` itself, the files that do so are
+    left out."""
+    parents = [str(one) for one in (Path(root), *Path(root).parents)]
+    top = next((at for at, one in enumerate(parents) if os.path.exists(f"{one}/.git")), None)
+    if top is None:
+        return ()
+    files = [_rules_in(parents[top], (".git/info/exclude",)), *map(_rules_in, parents[top:0:-1])]
+
+    def ignores_root(rules: tuple[Rule, ...]) -> bool:
+        return any(
+            is_ignored(one, tuple(rule for rule in rules if one.startswith(rule.directory)), is_directory=True)
+            for one in parents[:top]
+        )
+
+    if ignores_root(tuple(chain(*files))):
+        files = [rules for rules in files if not ignores_root(rules)]
+    return tuple(chain(*files))
+
+
+def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[Rule, ...]:
+    paths = filter(os.path.isfile, (f"{directory}/{name}" for name in names))
+    return tuple(rule for path in paths for rule in parse(Path(path).read_bytes(), directory))
+
+
+def _is_one_of(directory: str, kinds: tuple[tuple[str, ...], ...]) -> bool:
+    return any(all(os.path.exists(f"{directory}/{name}") for name in names) for names in kinds)

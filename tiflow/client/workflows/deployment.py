@@ -1,0 +1,109 @@
+"""Deploys a durable job as a schedule that has its code, and starts it by the name of that schedule."""
+
+import inspect
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.base import ids
+from tiflow.client.client import Client
+from tiflow.client.handle import JobHandle
+from tiflow.client.shipping import ship
+from tiflow.client.workflows import submission
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
+from tiflow.replay import specs
+from tiflow.replay.data import Arguments
+from tiflow.rpc import api
+from tiflow.sdk.workflow import SCHEDULE_OPTIONS, Job, as_job
+from tiflow.spec import names
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.views.job_filter import STATES
+from tiflow.views.records import ENDED, Deployment, ScheduleInfo
+
+#: a deployment replaces all settings, so one that was removed from the code gets its default again
+_DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "missed": "skip", "keep": 10}
+
+
+def deploy(client: Client, function: object, project: str, dry_run: bool) -> Deployment:
+    """See `Client.deploy`."""
+    if (job := as_job(function)) is None:
+        raise InvalidArgument(f"job = {function!r:.80}: must be a function with the decorator @tiflow.job")
+    name = specs.name_of(job._function)
+    settings = _DEFAULTS | {key: job._options[key] for key in SCHEDULE_OPTIONS if key in job._options}
+    if settings["cron"]:
+        _check_needs_no_arguments(job, settings["cron"])
+    project = project or job._options.get("project", "")
+    name = names.qualified(name, project)
+    known = _find(client, name)
+    if known is not None and not known.version:
+        raise AlreadyExists(f"schedule {name} exists, and is not a deployed job; delete it, or rename the function")
+    function = f"{job._function.__module__}:{job._function.__qualname__}"
+    if known is not None and known.function != function:
+        raise AlreadyExists(
+            f"{name} is deployed from {known.function}; rename {function}, or run `tiflow schedule delete {name}`"
+        )
+    upload = client._new_upload(project or client.project or DEFAULT_PROJECT, dry_run=dry_run)
+    token = ids.new_uid(client._rng)
+    with ship.shipped(submission.spec_of(client, job, Arguments(), upload), upload, name) as spec:
+        if known is None:
+            request: api.Request[ScheduleInfo] = api.CreateSchedule(name, spec, token=token, **settings)
+        else:  # an update leaves a paused schedule paused
+            request = api.UpdateSchedule(name, token, spec, **settings)
+        schedule = client._masters.call(replace(request, dry_run=dry_run))
+    return Deployment(
+        schedule.name, schedule.version, known.version if known else "", _older(client, schedule), schedule
+    )
+
+
+def _check_needs_no_arguments(job: Job[..., Any], cron: str) -> None:
+    try:
+        inspect.signature(job._function).bind()
+    except TypeError as error:
+        raise InvalidArgument(
+            f'cron = "{cron}": a schedule passes no arguments, and {job._function.__name__} is {error}; give it a '
+            "default, or remove cron"
+        ) from None
+
+
+def _find(client: Client, name: str) -> ScheduleInfo | None:
+    try:
+        return client.schedules.get(name, times=0)
+    except NotFound:
+        return None
+
+
+def _older(client: Client, schedule: ScheduleInfo) -> dict[str, int]:
+    active = client.list(
+        limit=sys.maxsize,
+        state=[state for state in STATES if state not in ENDED],
+        project=schedule.project,
+        type="durable",
+        labels={"function": names.bare(schedule.name)},
+    )
+    versions = (job.labels.get("version", "") for job in active)
+    return dict(Counter(version for version in versions if version != schedule.version))
+
+
+def start(client: Client, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], id: str) -> JobHandle:
+    """See `Client.start`."""
+    known = _find(client, name)  # large arguments are stored in its project
+    if known is None:
+        raise NotFound(f"{name[:140]} is not deployed; run `tiflow deploy FILE`, or see `tiflow schedule list`")
+    with client._new_upload(known.project) as upload:
+        item = submission.arguments_of(args, kwargs, upload)
+        upload.flush()
+        items = (items_encode([item])[0],)
+        while True:
+            now_ms = client._clock.now_ms()
+            try:
+                with ids.submission_token() as token:
+                    new_id = id or ids.new_id(client._rng, now_ms)
+                    job = client._masters.call(api.StartJob(name, new_id, items, token, now_ms, item.attachments(0)))
+                return JobHandle(client, job.id, job.uid)
+            except AlreadyExists:
+                if id:  # a generated one is rarely taken, see `new_id`
+                    raise

@@ -1,0 +1,112 @@
+"""Rebuilds the classes that cloudpickle pickles by value: as an empty class, which then gets its attributes.
+
+`args` are the arguments of cloudpickle's function that makes the empty class, and `state` is (attributes, {}).
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum
+from pickle import PicklingError
+from types import FunctionType, MemberDescriptorType
+from typing import Any, TypeAlias
+from weakref import WeakSet, WeakValueDictionary
+
+from tiflow.python.reducers import MAIN_NAMES
+
+State: TypeAlias = tuple[dict[str, Any], dict[str, Any]]
+
+_ID = -2  #: position in `args` of cloudpickle's id of the class
+_PICKLED_ID = re.compile(rb"\x8c\x20([0-9a-f]{32})")  #: SHORT_BINUNICODE, the length, and a UUID
+_BODY = 3  #: position of the initial attributes, or of the members of an enum
+_CACHES = ("__slotnames__", "__msgspec_cache__")  #: attributes that pickle and msgspec add at the first use
+_OF_EACH_MEMBER = frozenset({"_value_", "_name_", "__objclass__", "_sort_order_", "_inverted_"})
+
+_by_id: WeakValueDictionary[str, type] = WeakValueDictionary()
+_rebuilt: WeakSet[type] = WeakSet()
+
+
+def prepare(cls: type, args: tuple[Any, ...], state: State) -> None:
+    """Add what cloudpickle leaves out of the pickle of a class."""
+    _by_id[args[_ID]] = cls
+    attributes, more = state
+    attributes["__qualname__"] = cls.__qualname__
+    for name in _CACHES:
+        attributes.pop(name, None)
+    if issubclass(cls, Enum):
+        args[_BODY].clear()
+        for name, member in cls.__members__.items():  # with aliases
+            _check_member(member)
+            args[_BODY][name] = member._value_
+            attributes.pop(name, None)
+            if own := {key: value for key, value in vars(member).items() if key not in _OF_EACH_MEMBER}:
+                more[name] = own
+    elif "__slots__" in vars(cls) and not issubclass(cls, tuple):
+        args[_BODY]["__slots__"] = vars(cls)["__slots__"]  # needed when the class is created
+
+
+def _check_member(member: Any) -> None:
+    """A member is rebuilt from its value, so it must equal its value as an instance of the mixed-in type."""
+    if member._member_type_ is not object and member._member_type_.__eq__(member, member._value_) is not True:
+        name = f"{type(member).__qualname__}.{member._name_}"
+        raise PicklingError(f"{name} differs from its value, so it cannot be sent; define the enum in a module")
+
+
+def is_maker(make: Callable[..., Any]) -> bool:
+    return make.__name__.startswith("_make_skeleton")
+
+
+def find(args: tuple[Any, ...]) -> type | None:
+    """Return the class if this process has pickled or rebuilt it. cloudpickle would first create a second one, which
+    would stay in `__subclasses__` and in registries."""
+    return _by_id.get(args[_ID])
+
+
+def without_ids(pickled: bytes) -> bytes:
+    """Return a pickle of this process without the ids of its classes, which are random, for a comparison."""
+    # other threads may add classes meanwhile, so `_by_id` cannot be iterated
+    return _PICKLED_ID.sub(lambda found: b"" if found[1].decode() in _by_id else found[0], pickled)
+
+
+def rebuild(make: Callable[..., type], args: tuple[Any, ...]) -> type:
+    with _without_hooks():
+        cls = _by_id[args[_ID]] = make(*args)
+    _rebuilt.add(cls)
+    return cls
+
+
+@contextmanager
+def _without_hooks() -> Iterator[None]:
+    """Hide the methods by which rebuilt classes take part in the creation of others. They have run in the client,
+    on the whole class, and the pickles have their effects."""
+    hooks = [(cls, name, vars(cls)[name]) for cls in list(_rebuilt) for name in _hooks(cls) if name in vars(cls)]
+    for cls, name, _ in hooks:
+        type.__delattr__(cls, name)  # its metaclass may forbid changes
+    try:
+        yield
+    finally:
+        for cls, name, hook in hooks:
+            type.__setattr__(cls, name, hook)
+
+
+def _hooks(cls: type) -> tuple[str, ...]:
+    if issubclass(cls, type):
+        return "__init_subclass__", "__prepare__", "__new__", "__init__"
+    return ("__init_subclass__", "__new_member__", "__init__") if issubclass(cls, Enum) else ("__init_subclass__",)
+
+
+def reset(cls: type, state: State) -> None:
+    """Prepare a class for its attributes. Calls share it, so those that only earlier calls had are removed."""
+    attributes, more = state
+    if issubclass(cls, Enum):
+        for name, own in more.items():
+            vars(cls[name]).update(own)
+        return
+    for name, value in list(vars(cls).items()):
+        is_automatic = name.startswith("__") and not _is_of_script(value)
+        if not (name in attributes or is_automatic or isinstance(value, MemberDescriptorType)):
+            type.__delattr__(cls, name)
+
+
+def _is_of_script(value: object) -> bool:
+    return isinstance(value, FunctionType) and value.__module__ in MAIN_NAMES

@@ -1,0 +1,77 @@
+"""The encoding of items and results of Python tasks.
+
+Plain values are msgpack, which other languages can read: None, bool, int, float, str, bytes, lists, and dicts with
+str keys. Other values are a msgpack extension that contains a pickle, which only workers and clients load
+(`tiflow.python.calls.decode`), and for results a JSON copy for other readers, if one can be made (`json_copy`).
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from msgspec import MsgspecError, Struct, json, msgpack
+
+PICKLED = 1  #: type of the msgpack extension, whose data is an encoded `Pickled`
+
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_PLAIN = _SCALARS | {list, dict}
+_encode = msgpack.Encoder().encode
+
+
+class NoJson(Exception):
+    """A value has no JSON copy. The message is the reason."""
+
+
+class Pickled(Struct, array_like=True, frozen=True):
+    json: bytes  #: b"" if there is no copy
+    pickle: bytes
+    reason: str = ""  #: why there is no copy
+
+    @classmethod
+    def of(cls, extension: msgpack.Ext) -> "Pickled":
+        return _decode_pickled(extension.data)
+
+
+_decode_pickled = msgpack.Decoder(Pickled).decode  # not at the first use: see `tiflow.base.decoders`
+
+
+def encode_plain(value: object) -> bytes | None:
+    """Encode a plain value. Return None if it is not plain, or if msgpack cannot encode it, for example 2**64."""
+    try:
+        return _encode(value) if type(value) in _SCALARS or _are_plain((value,), set()) else None
+    except (ValueError, OverflowError, RecursionError, MsgspecError):
+        return None
+
+
+def decode_plain(data: bytes) -> object:
+    """Decode a value without loading pickles: from its JSON copy, if it is not plain. Raises NoJson."""
+    value = msgpack.decode(data)
+    if not isinstance(value, msgpack.Ext):
+        return value
+    pickled = Pickled.of(value)
+    if not pickled.json:
+        raise NoJson(pickled.reason)
+    return json.decode(pickled.json)
+
+
+def _are_plain(values: Iterable[Any], seen: set[int]) -> bool:
+    """Whether all values are plain.
+
+    Types have to match exactly, because msgpack would convert a tuple to a list and an enum to a str. A list or dict
+    must not occur twice, because msgpack would duplicate it. `seen` contains the ids of those found so far.
+    """
+    kinds = set(map(type, values))
+    if kinds <= _SCALARS:
+        return True
+    if not kinds <= _PLAIN:
+        return False
+    for value in values:
+        if type(value) in _SCALARS:
+            continue
+        if id(value) in seen:
+            return False
+        seen.add(id(value))
+        if type(value) is dict and not set(map(type, value)) <= {str}:
+            return False
+        if not _are_plain(value if type(value) is list else value.values(), seen):
+            return False
+    return True

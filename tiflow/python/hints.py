@@ -1,0 +1,148 @@
+"""Remedies for errors that mean that a task lacks a module, a file, or the right version of a package.
+
+Only code that has failed gets here, so calls that succeed pay nothing.
+"""
+
+import os
+import re
+import sys
+import traceback
+from contextlib import suppress
+from functools import cache
+
+from tiflow.python import running
+from tiflow.spec.model import Call, GroupSpec
+from tiflow.spec.packages import describe
+
+NAMED_MAX = 5  #: packages in one remedy
+SEARCHED_BYTES = 1 << 20  #: of a pickle, for the names of its modules
+_NOTE = "tiflow: "
+_DIFFER = "the versions of packages may differ: "
+_EXECUTOR = f"{_DIFFER}the executor has "
+_MODULE = re.compile(rb"\x8c[\x01-\x7f]([A-Za-z_]\w*)[\w.]*\x94")  #: a short string in a pickle
+
+
+def add_note(error: BaseException) -> str:
+    """Add a note to an exception of a task if the job may have lacked a module or a file. Return the remedy."""
+    remedy = ""
+    with suppress(Exception):  # the user's subclass may override anything
+        if isinstance(error, ModuleNotFoundError) and error.name and running.group:
+            remedy = _for_module(error.name, running.group)
+        elif isinstance(error, FileNotFoundError) and error.filename and running.group:
+            remedy = _for_file(os.fsdecode(error.filename), running.group)
+        if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):
+            error.add_note(_NOTE + remedy)
+    return remedy
+
+
+def for_load(error: BaseException, pickled: bytes) -> str:
+    """Return the remedy for a pickle that a worker process cannot load; "" if none is known."""
+    if isinstance(error, ModuleNotFoundError) and error.name and not _has_package(error.name):
+        return add_note(error)
+    if found := _versions(error, pickled):
+        return f"{_EXECUTOR}{found}; name those of the client in `env`"
+    return add_note(error)
+
+
+def for_result(error: BaseException, pickled: bytes) -> str:
+    """Return the remedy for a result that a client cannot load; "" if none is known."""
+    if isinstance(error, ModuleNotFoundError) and error.name and not _has_package(error.name):
+        return ""
+    found = _versions(error, pickled)
+    return found and f"{_DIFFER}this process has {found}; name these in `env`"
+
+
+def with_own_versions(error: str) -> str:
+    """Complete a remedy of `for_load` in the client, with the versions that differ there."""
+    before, is_found, rest = error.partition(_EXECUTOR)
+    if not is_found:
+        return error
+    listed = rest.partition(";")[0]
+    theirs = dict(re.findall(r"(\w[\w.-]*)==([^\s,]+)", listed)[:NAMED_MAX])
+    own = {name: _version(name) for name in theirs}
+    if not all(own.values()):  # another process has submitted the job
+        return error
+    if own == theirs:
+        return before.removesuffix("; ")
+    pins = ", ".join(f"{name}=={version}" for name, version in own.items())
+    return f"{before}versions differ: the executor has {listed}, and this process {pins}; name the latter in `env`"
+
+
+def _for_module(name: str, group: GroupSpec) -> str:
+    if name.partition(".")[0] in sys.stdlib_module_names:
+        return ""
+    if _has_package(name):
+        found = _pins([name])
+        return f"the executor has {found}, which lacks {name!r}; name another version in `env`"
+    if group.packages is None:
+        package = "name its package in `env`"
+    elif group.packages.prebuilt:
+        package = f"install its package in the environment {group.packages.prebuilt}"
+    else:
+        package = f"add its package to env = {describe(group.packages)}"
+    if not (group.files and group.files.working_dir):
+        own = 'send it with working_dir="."'
+    elif isinstance(group.work, Call):
+        own = "open a new pool: this one has working_dir as it was at its start, without what .gitignore lists"
+    else:
+        own = "it must be in working_dir when the job is submitted, and not be listed in .gitignore"
+    return f"if {name!r} is from a package index, {package}; if it is your own code, {own}"
+
+
+def _for_file(path: str, group: GroupSpec) -> str:
+    if group.files is None or not group.files.has_directory or os.path.isabs(path):
+        return ""
+    remedy = f"if {path!r} is a file of the client, name it in `inputs`"
+    if group.files.working_dir:
+        start = "the pool was opened" if isinstance(group.work, Call) else "the job was submitted"
+        remedy += f": working_dir is as it was when {start}, without credentials and what .gitignore lists"
+    return remedy
+
+
+def _versions(error: BaseException, pickled: bytes) -> str:
+    """List the installed packages that have raised an error, or whose objects the pickle has."""
+    with suppress(Exception):  # the user's exception, or broken metadata of a package
+        modules = [error.name or ""] if isinstance(error, ImportError) else []
+        modules += map(bytes.decode, dict.fromkeys(_MODULE.findall(pickled[:SEARCHED_BYTES])))
+        frames = traceback.walk_tb(error.__traceback__)
+        return _pins(modules + [frame.f_globals.get("__name__", "") for frame, _ in frames])
+    return ""
+
+
+def _pins(modules: list[str]) -> str:
+    names = dict.fromkeys(name for module in modules for name in _packages_of(module))
+    return ", ".join(f"{name}=={_version(name)}" for name in list(names)[:NAMED_MAX])
+
+
+def _has_package(module: str) -> bool:
+    """Whether the top of a module was imported from an installed package. Namespaces belong to many packages."""
+    return bool(getattr(sys.modules.get(module.partition(".")[0]), "__file__", None) and _packages_of(module))
+
+
+def _packages_of(module: str) -> list[str]:
+    top = module.partition(".")[0]
+    file = getattr(sys.modules.get(top), "__file__", None) or ""
+    # the metadata of an installed project says nothing about its copy in `working_dir`
+    if top in ("tiflow", "cloudpickle", "msgspec") or not re.search("/(site|dist)-packages/", file):
+        return []
+    return _installed().get(top, [])
+
+
+@cache
+def _installed() -> dict[str, list[str]]:
+    """Return the names of packages by module. This reads the metadata of all of them."""
+    from importlib.metadata import packages_distributions
+
+    try:
+        return {module: list(filter(None, names)) for module, names in packages_distributions().items()}
+    except Exception:  # noqa: BLE001  broken metadata must not hide the error
+        return {}
+
+
+def _version(name: str) -> str:
+    from importlib.metadata import PackageNotFoundError, version
+
+    try:
+        return version(name)
+    except PackageNotFoundError:
+        return ""

@@ -1,0 +1,84 @@
+"""Calls the initializer of a pool, and protects what it changes from the client's values, which each call brings."""
+
+import io
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any, TypeAlias
+
+from tiflow.python import reducers, script
+from tiflow.python.pickler import BoundedPickler
+from tiflow.python.running import run
+
+COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer has created what is larger
+
+#: of each variable, the value and a pickle of its state; None if there is none
+Snapshot: TypeAlias = dict[str, tuple[Any, bytes | None]]
+
+_COMPARED_BY_IDENTITY = (*script.DEFINED, ModuleType, *reducers.LOCAL)
+
+_object: Any = None  #: of `tiflow.workers`; a worker process serves only one job
+
+
+def make_object(kind: Callable[..., object], args: tuple[Any, ...]) -> None:
+    global _object
+    _object = run(kind, *args)
+
+
+def call_method(name: str, /, *args: Any, **kwargs: Any) -> Any:
+    return getattr(_object, name)(*args, **kwargs)
+
+
+def initialize(function: Callable[..., object], args: tuple[Any, ...]) -> None:
+    main = vars(sys.modules["__main__"])
+    classes = _classes(main)
+    classes += [inner for cls in classes for inner in _classes(vars(cls))]
+    before, attributes = _snapshot(main), [_snapshot(vars(cls)) for cls in classes]
+    function(*args)
+    script.keep(
+        _changed(main, before),
+        {
+            (cls, name): value
+            for cls, old in zip(classes, attributes, strict=True)
+            for name, value in _changed(vars(cls), old).items()
+        },
+    )
+
+
+def _classes(variables: Mapping[str, Any]) -> list[type]:
+    return [value for value in variables.values() if isinstance(value, type) and _is_of_script(value)]
+
+
+def _is_of_script(definition: script.Definition) -> bool:
+    return definition.__module__ in reducers.MAIN_NAMES
+
+
+def _snapshot(variables: Mapping[str, Any]) -> Snapshot:
+    return {name: (value, _state(value)) for name, value in dict(variables).items() if not name.startswith("__")}
+
+
+def _changed(variables: Mapping[str, Any], before: Snapshot) -> dict[str, Any]:
+    return {
+        name: value
+        for name, value in dict(variables).items()
+        if not name.startswith("__")
+        and (name not in before or before[name][0] is not value or before[name][1] != _state(value))
+    }
+
+
+def _state(value: Any) -> bytes | None:
+    if isinstance(value, FunctionType) and _is_of_script(value):
+        value = vars(value), value.__defaults__, value.__kwdefaults__, value.__closure__
+    with suppress(Exception), io.BytesIO() as file:  # whatever a __reduce__ raises
+        _StatePickler(file, COMPARED_BYTES_MAX).dump(value)
+        return file.getvalue()
+    return None
+
+
+class _StatePickler(BoundedPickler):
+    """Stops at functions and classes, through which each object would reach most other globals."""
+
+    def persistent_id(self, obj: Any) -> int | None:
+        kind = type(obj)
+        return id(obj) if kind is object or issubclass(kind, _COMPARED_BY_IDENTITY) else None

@@ -1,0 +1,123 @@
+"""Converts Python values to JSON, for readers that load no pickles.
+
+A copy has the whole value, or there is none. No `repr` stands in for an object: readers would take it for the value.
+"""
+
+import dataclasses
+import datetime
+import math
+from collections import deque
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+from msgspec import Struct, json, to_builtins
+
+from tiflow.python.encoding import NoJson
+
+PICKLE_BYTES_MAX = 1 << 20  #: larger values have no copy, because it counts towards the size limits of results
+BYTES_MAX = 3 << 20
+#: A pickle has a shared part once and JSON repeats it, so a copy can be exponentially larger. This limits its size,
+#: and the time to make it, to a multiple of the size of the pickle.
+GROWTH_MAX = 16
+BYTES_MIN = 4 << 10  #: size that any copy may have
+
+_AS_TEXT = (bytes, bytearray, datetime.date, datetime.time, datetime.timedelta, Decimal, UUID)
+_ARRAY_PACKAGES = ("numpy", "torch", "array")  #: their `tolist` has all data; that of pandas drops the index
+
+
+def of_pickled(value: object, pickle_bytes: int) -> bytes:
+    """Return the copy of a value whose pickle has this size. Raises NoJson."""
+    if pickle_bytes > PICKLE_BYTES_MAX:
+        raise NoJson(f"its pickle has {pickle_bytes} bytes, and the limit for a copy is {PICKLE_BYTES_MAX}")
+    converter = _Converter(min(BYTES_MAX, BYTES_MIN + GROWTH_MAX * pickle_bytes))
+    try:
+        data = json.encode(converter.convert(value))
+    except NoJson:
+        raise
+    except RecursionError:
+        raise NoJson("it contains itself, or is nested too deeply") from None
+    except Exception as error:  # noqa: BLE001  lone surrogates, properties of the user's classes
+        raise NoJson(f"converting it raised {type(error).__name__}") from None
+    converter.check(len(data))
+    return data
+
+
+def with_named_floats(value: object) -> Any:
+    """Return a plain value with strings in place of NaN and infinities, which encoders of JSON write as null."""
+    if isinstance(value, list):
+        return [with_named_floats(part) for part in value]
+    if isinstance(value, dict):
+        return {key: with_named_floats(part) for key, part in value.items()}
+    if isinstance(value, float) and not math.isfinite(value):
+        return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    return value
+
+
+class _Converter:
+    """Converts a value to the types of JSON, and stops as soon as the JSON would be too large."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._bytes = 0  #: lower bound of the size so far
+
+    def check(self, size_bytes: int) -> None:
+        if size_bytes > self._bytes_max:
+            raise NoJson(f"its JSON would have more than {self._bytes_max} bytes")
+
+    def convert(self, value: Any) -> Any:
+        kind = type(value)
+        self._bytes += 2 + (len(value) if kind is str else value.bit_length() // 4 if kind is int else 0)
+        self.check(self._bytes - 1)
+        if kind is str or kind is int or kind is bool or value is None:
+            return value
+        if isinstance(value, float):
+            return with_named_floats(float(value))
+        if isinstance(value, list | tuple | set | frozenset | deque):
+            return [self.convert(part) for part in value]
+        if isinstance(value, dict):
+            converted = {self._key(key): self.convert(part) for key, part in value.items()}
+            if len(converted) < len(value):
+                raise NoJson("two keys of a dict are the same in JSON")
+            return converted
+        return self.convert(self._simpler(value))
+
+    def _key(self, key: object) -> str:
+        converted = self.convert(key)
+        if isinstance(converted, str):
+            return converted
+        return repr(tuple(converted)) if isinstance(key, tuple) else json.encode(converted).decode()
+
+    def _simpler(self, value: Any) -> object:
+        """Return a value of a more basic type with the same data."""
+        if isinstance(value, Enum):
+            return value.value
+        if isinstance(value, str):
+            return "".join(value)
+        if isinstance(value, int):
+            return int(value)
+        if isinstance(value, PurePath):
+            return str(value)
+        if isinstance(value, datetime.date | datetime.time) and type(value) not in (*_AS_TEXT, datetime.datetime):
+            return value.isoformat()  # msgspec refuses subclasses, such as the Timestamp of pandas
+        if isinstance(value, _AS_TEXT):
+            return to_builtins(value)
+        if (names := _field_names(value)) is not None:
+            return {name: getattr(value, name) for name in names}
+        if type(value).__module__.partition(".")[0] in _ARRAY_PACKAGES and hasattr(value, "tolist"):
+            self.check(math.prod(max(1, size) for size in getattr(value, "shape", ())))
+            is_time = getattr(getattr(value, "dtype", None), "kind", "") in ("M", "m")  # would become bare numbers
+            return (value.astype(str) if is_time else value).tolist()
+        raise NoJson(f"JSON has no equivalent of the type {ascii(type(value).__name__)[1:-1]:.100}")
+
+
+def _field_names(value: Any) -> list[str] | None:
+    """Return the names of the fields of a record; None for other values."""
+    if isinstance(value, Struct):
+        return list(value.__struct_fields__)
+    if dataclasses.is_dataclass(type(value)):
+        return [field.name for field in dataclasses.fields(value)]
+    fields = getattr(type(value), "__attrs_attrs__", None)
+    return None if fields is None else [field.name for field in fields]

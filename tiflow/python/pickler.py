@@ -1,0 +1,374 @@
+"""Pickles functions, arguments and results with the parts of `__main__` that they need; `script` loads them."""
+
+import io
+import math
+import os
+import pickle
+import sys
+import zlib
+from collections import ChainMap
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import lru_cache
+from importlib import import_module
+from itertools import chain
+from multiprocessing.reduction import ForkingPickler
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from typing import Any, ClassVar
+
+import cloudpickle
+from msgspec import msgpack
+
+from tiflow.python import packing, reducers, script, singletons
+from tiflow.python.reducers import MAIN_NAMES
+
+ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent
+SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in all modules, in milliseconds each
+DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
+
+#: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
+_LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
+_CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
+_ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
+_INPUTS = (packing.Reference, Future)
+_SUBCLASSES = "__subclasses__"
+_OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
+_DASK_SHUFFLE = (
+    "Dask shuffles through files of one machine, and would lose the rows on other machines; pass shuffle='tasks' to "
+    "groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})"
+)
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    dispatch_table: ClassVar = ChainMap(reducers.TABLE, reducers.PATHS, cloudpickle.Pickler.dispatch_table)
+    memo: Any
+    globals_ref: dict[int, dict[str, Any]]
+
+    def __init__(self, file: Any) -> None:
+        self._writer = file if type(file) is packing.Writer else None
+        super().__init__(file, pickle.HIGHEST_PROTOCOL, self._writer and self._writer.take_buffer)
+        main = sys.modules["__main__"]
+        if main.__name__ == "__mp_main__":  # the script in a process that multiprocessing has spawned
+            cloudpickle.register_pickle_by_value(main)
+        self._main = vars(main)
+        self._globals = script.Globals(__name__="__main__")
+        self._owners: list[Mapping[str, Any]] = []  #: namespaces to which the pickled functions and classes refer
+        self._classes: list[type] = []  #: all that were pickled, also by name
+        self._names: set[str] = set()  #: those of `_LOOK_UP` and `_SUBCLASSES` that functions of the script use
+        self._has_sent_globals = False
+        self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
+        self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
+        self.generators: list[object] = []  #: of random numbers, that were copied
+
+    def continue_from(self, first: "Pickler") -> None:
+        """Refer to the objects that `first` has pickled, instead of copying them."""
+        self.memo, self.globals_ref, self._globals = first.memo, dict(first.globals_ref), first._globals
+        self._owners, self._names, self.used = [*first._owners], {*first._names}, {**first.used}
+        self._has_sent_globals = first._has_sent_globals
+        if _SUBCLASSES not in first._names:
+            self._classes = [*first._classes]
+
+    def data_ids(self) -> set[int]:
+        """Return the ids of the pickled objects that a program can change, or tell from equal ones."""
+        return {key for key, (_, obj) in self.memo.copy().items() if not _is_constant(type(obj))}
+
+    def dump_for_call(self, value: object, parts: Iterable[object] = ()) -> None:
+        """Pickle a value, and then what its code can find without naming it, for `script.Loader`. In a package,
+        `parts` of the value come first, each in a section of its own."""
+        self._searches_left = SENTINELS_MAX
+        if self._writer is not None:
+            for part in parts:
+                self.dump(part)
+                self._writer.cut()
+                self._writer.package.skipped += 1
+        self.dump(value)
+        while _SUBCLASSES in self._names and self._classes:
+            bases, self._classes = [cls for cls in self._classes if cls is not object], []
+            subclasses: Iterator[type] = chain.from_iterable(map(type.__subclasses__, bases))
+            if found := [cls for cls in subclasses if cls.__module__ in MAIN_NAMES]:
+                self.dump(found)
+        if self._names & _LOOK_UP and not self._has_sent_globals:
+            self._has_sent_globals = True
+            self.dump(_OtherGlobals({name: one for name, one in dict(self._main).items() if name not in self.used}))
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind is FunctionType:
+            return self._reduce_function(obj)
+        if issubclass(kind, type):
+            self._classes.append(obj)
+            return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
+        if kind is object:
+            if self._is_variable(obj):
+                return singletons.reduce_by_name(obj) or singletons.reduce_once(obj)
+            self._searches_left -= 1
+            return (self._searches_left >= 0 and singletons.reduce_by_name(obj)) or NotImplemented
+        if kind in reducers.LOCAL and self._is_variable(obj):
+            return reducers.local(obj)
+        if issubclass(kind, ModuleType) and vars(obj) is self._main:
+            return import_module, ("__main__",)
+        if issubclass(kind, BaseException):
+            return reducers.reduce_exception(obj) or NotImplemented
+        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and hasattr(kind, "_asyncio_future_blocking")):
+            return self._reduce_input(obj)
+        if kind.__module__ == "partd.file":
+            raise pickle.PicklingError(_DASK_SHUFFLE)
+        reduced = singletons.reduce(obj)
+        if reduced is None and singletons.is_generator(kind):
+            self.generators.append(obj)
+        return reduced or NotImplemented
+
+    def _reduce_input(self, obj: object) -> Any:
+        if self._writer is None:
+            raise packing.NeedsPackage(
+                f"a {type(obj).__name__} can only be an argument of a task, not a result; return its value instead"
+            )
+        self._writer.package.inputs.append(obj)
+        return packing.input_at, (len(self._writer.package.inputs) - 1,)
+
+    def _reduce_function(self, function: FunctionType) -> Any:
+        if function.__module__ in _OWN_MODULES:
+            return NotImplemented  # pickled by name; cloudpickle would find out slowly
+        owner = function.__globals__
+        if hasattr(function, "registry") and reducers.is_generic(function):
+            return self._reduce_definition(function, owner, reducers.reduce_generic(function))
+        # multiprocessing runs the script in one namespace, and copies that to `__main__`
+        is_of_script = owner is self._main or owner.get("__name__") == "__mp_main__"
+        if is_of_script:
+            self.globals_ref[id(owner)] = self._globals
+        reduced = super().reducer_override(function)
+        if is_of_script and reduced is not NotImplemented:
+            named = reduced[2][1]["__globals__"]
+            self.used.update(named)
+            singletons.refer_to_process(named)
+            self._names |= _special_names(function.__code__)
+            if inner := _inner_names(function.__code__):  # where cloudpickle does not look for `urllib.error`
+                reduced[2][1]["_cloudpickle_submodules"] += _submodules(named.values(), inner)
+        return self._reduce_definition(function, owner, reduced)
+
+    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
+        if not _is_by_value(reduced):
+            return reduced
+        self._owners.append(owner)
+        name = definition.__qualname__
+        return script.reduce_definition(definition, name if self._main.get(name) is definition else "", reduced)
+
+    def _is_variable(self, obj: object) -> bool:
+        """Whether an object is a global, or an attribute of a class, of the definitions that were pickled."""
+        return any(obj is value for owner in self._owners for value in owner.values())
+
+
+def _is_constant(kind: type) -> bool:
+    return kind in _CONSTANT or issubclass(kind, type) or kind.__module__.startswith("numpy.dtype")
+
+
+@lru_cache(maxsize=1_024)
+def _special_names(code: CodeType) -> frozenset[str]:
+    inner = (_special_names(const) for const in code.co_consts if isinstance(const, CodeType))
+    return (_LOOK_UP | {_SUBCLASSES}).intersection((*code.co_names, *code.co_consts)).union(*inner)
+
+
+@lru_cache(maxsize=1_024)
+def _inner_names(code: CodeType) -> tuple[str, ...]:
+    """Return the names in the comprehensions, lambdas and functions that the code contains."""
+    inner = (const for const in code.co_consts if isinstance(const, CodeType))
+    return tuple(dict.fromkeys(name for one in inner for name in (*one.co_names, *_inner_names(one))))
+
+
+def _submodules(values: Iterable[Any], names: tuple[str, ...]) -> list[ModuleType]:
+    """Return the imported modules to which these names lead from the modules among the values."""
+    paths = [f"{one.__name__}.{name}" for one in values if issubclass(type(one), ModuleType) for name in names]
+    found = [module for path in paths if (module := sys.modules.get(path)) and module.__name__ == path]
+    return found + _submodules(found, names) if found else []
+
+
+class Probe(Pickler):
+    """Pickles a value up to the functions and classes that are sent by value. If it has any, `pickled` is None."""
+
+    def __init__(self, value: object, bytes_max: float) -> None:
+        super().__init__(_BoundedFile(file := io.BytesIO(), bytes_max))
+        self._is_whole, self._searches_left = True, SENTINELS_MAX
+        self.dump(value)
+        self.pickled = file.getvalue() if self._is_whole else None
+
+    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
+        if not _is_by_value(reduced):
+            return reduced
+        self._is_whole = False
+        return int, ()
+
+
+def _is_by_value(reduced: Any) -> bool:
+    return type(reduced) is tuple and len(reduced) == 6
+
+
+class BoundedPickler(Pickler):
+    """Raises NeedsPackage instead of writing more than `bytes_max` to `file`."""
+
+    def __init__(self, file: io.BytesIO, bytes_max: int) -> None:
+        super().__init__(_BoundedFile(file, bytes_max))
+        self._bytes_max = bytes_max
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)  # not the object, whose `__getattr__` may change it
+        size = getattr(obj, "nbytes", 0) if kind.__module__ not in MAIN_NAMES and hasattr(kind, "nbytes") else 0
+        if isinstance(size, int) and size > self._bytes_max:
+            raise packing.NeedsPackage  # before a large array is copied
+        return super().reducer_override(obj)
+
+
+class _BoundedFile:
+    def __init__(self, file: io.BytesIO, bytes_max: float) -> None:
+        self._file, self._bytes_max = file, bytes_max
+
+    def write(self, data: Any) -> int:
+        if self._file.tell() + memoryview(data).nbytes > self._bytes_max:
+            raise packing.NeedsPackage
+        return self._file.write(data)
+
+
+def dumps(value: object) -> bytes:
+    """Pickle a value for `pickle.loads` in a client or a worker process."""
+    with io.BytesIO() as file:
+        Pickler(file).dump(value)
+        return file.getvalue()
+
+
+def dump_for_call(value: object, first: Pickler | None = None, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
+    """Pickle a part of a call for `script.Loader`. `first` has pickled the part that is loaded before this one.
+    Raises NeedsPackage, also if there are more than `bytes_max`."""
+    with io.BytesIO() as file:
+        pickler = _begin(_BoundedFile(file, bytes_max), first)
+        pickler.dump_for_call(value)
+        return file.getvalue(), pickler
+
+
+def pack_for_call(
+    value: object, writer: packing.Writer, first: Pickler | None = None, parts: Iterable[object] = ()
+) -> tuple[packing.Package, Pickler]:
+    """Like `dump_for_call`, for any size. `parts`: objects in the value that other calls may have, too."""
+    pickler = _begin(writer, first)
+    pickler.dump_for_call(value, parts)
+    writer.cut()
+    return writer.package, pickler
+
+
+def pack(value: object, writer: packing.Writer) -> packing.Package:
+    """Like `dumps`, for any size."""
+    Pickler(writer).dump(value)
+    writer.cut()
+    return writer.package
+
+
+def _begin(file: Any, first: Pickler | None) -> Pickler:
+    pickler = Pickler(file)
+    if first is not None:
+        file.write(script.CONTINUED)
+        if type(file) is packing.Writer:
+            file.cut()
+        pickler.continue_from(first)
+    return pickler
+
+
+def describe_problem_globals(value: object) -> list[str]:
+    """Describe the globals of the script that may prevent `value` from being sent: unpicklable or large ones."""
+    pickler = Pickler(io.BytesIO())
+    with suppress(Exception):
+        pickler.dump(value)
+    found = []
+    for name, used in pickler.used.items():
+        if issubclass(type(used), script.Definition):
+            continue  # the globals that it uses are in `used`, too
+        try:
+            size = len(dumps(used))
+        except packing.NeedsPackage:
+            continue
+        except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+            found.append(f"the global {name} of the script cannot be pickled{singletons.advice(name, used)}")
+        else:
+            if size > DEFINITIONS_BYTES_MAX:
+                found.append(f"the global {name} of the script has {size} bytes{singletons.advice(name, used)}")
+    return found
+
+
+# ---- what calls look up by name
+
+
+def dump_main() -> bytes:
+    """Pickle the arguments of this process and the current definitions of its `__main__`, for `script.enter`."""
+    argv = [os.fsencode(reducers.file_name(str(argument))) for argument in sys.argv]
+    whole = sum(map(len, argv)) <= ARGV_BYTES_MAX
+    package = getattr(sys.modules["__main__"], "__package__", None) or ""
+    return msgpack.encode(script.Origin(argv if whole else argv[:1], _define(), package))
+
+
+def _define() -> bytes:
+    main = sys.modules["__main__"]
+    if isinstance(main, script.Main):
+        return script.definitions  # a worker process whose call submits other calls
+    return _dump_definitions({name: value for name, value in dict(vars(main)).items() if _is_definition(value)})
+
+
+def _is_definition(value: object) -> bool:
+    return issubclass(type(value), script.DEFINED) and getattr(value, "__module__", "") in MAIN_NAMES
+
+
+def _dump_definitions(named: dict[str, Any]) -> bytes:
+    """Pickle the definitions for which this is possible, without very large ones, which refer to large globals."""
+    try:
+        return zlib.compress(_dump_bounded(named), 1) if named else b""
+    except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+        sizes = {}
+        for name, value in named.items():
+            with suppress(Exception):
+                sizes[name] = len(_dump_bounded({name: value}))
+    size, fitting = 0, {}
+    for name in sorted(sizes, key=sizes.__getitem__):
+        size += sizes[name]
+        if size <= DEFINITIONS_BYTES_MAX:
+            fitting[name] = named[name]
+    with suppress(Exception):  # another thread may change them at the same time
+        return zlib.compress(_dump_bounded(fitting), 1) if fitting else b""
+    return b""
+
+
+class _OtherGlobals(dict[str, Any]):
+    """Globals of which those are sent that are small and can be pickled. `dump_main` sends the definitions."""
+
+    def __reduce__(self) -> reducers.Reduced:
+        size, data = 0, {}
+        for name, value in self.items():
+            if not (name.startswith("__") or _is_definition(value)):
+                with suppress(Exception):
+                    pickled = _dump_bounded(value)
+                    if size + len(pickled) <= DEFINITIONS_BYTES_MAX:
+                        size += len(pickled)
+                        data[name] = pickled
+        return script.add_globals, (data,)
+
+
+def _dump_bounded(value: object) -> bytes:
+    with io.BytesIO() as file:
+        BoundedPickler(file, DEFINITIONS_BYTES_MAX).dump(value)
+        return file.getvalue()
+
+
+# ---- processes that a call starts
+
+
+def send_to_children() -> None:
+    """Pickle definitions of `__main__` by value for child processes of multiprocessing that are not forked."""
+    ForkingPickler.reducer_override = _reduce_for_child  # type: ignore[method-assign, assignment]
+
+
+def _reduce_for_child(_pickler: ForkingPickler, obj: Any) -> Any:
+    if isinstance(obj, script.Definition) and obj.__module__ in MAIN_NAMES:
+        return _load_in_child, (dumps(obj),)
+    return NotImplemented
+
+
+def _load_in_child(pickled: bytes) -> Any:
+    script.set_definitions(script.definitions)
+    send_to_children()
+    return pickle.loads(pickled)

@@ -1,0 +1,87 @@
+"""Calls a user's function in a worker process."""
+
+import os
+from collections.abc import Callable
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, NamedTuple, Never, Protocol
+
+from tiflow.python.exiting import exit_process
+from tiflow.spec.model import Attachment, GroupSpec, Packages
+
+_GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
+
+
+class Process(Protocol):
+    """What a worker process does for the tasks of durable jobs."""
+
+    stopped: bool  #: whether the task was told to stop
+    #: whether a stop raises TaskStopped. Otherwise the process leaves, so that no `finally` block takes steps
+    unwinds: bool
+
+    def ask(self, request: bytes) -> bytes:
+        """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
+
+    def leave(self, error: str = "") -> Never:
+        """Exit at once. The task continues in another attempt or, with an error, has failed."""
+
+
+class Attempt(NamedTuple):
+    """An attempt of a task of a durable job."""
+
+    spec: GroupSpec
+    number: int
+    failures: int  #: earlier attempts that have failed
+    job_key: str  #: identifies the job, also after a restore
+    fence: int  #: see `tiflow.spec.keys`
+    project: str = ""
+    blob_dir: str = ""
+    mask: Callable[[str], str] | None = None  #: hides secrets in a text
+
+
+job: Any = None  #: while the function of a durable job runs, and none of its steps: its `Replay`
+is_importing = False  #: whether this is a worker process that is importing a user's modules
+group: GroupSpec | None = None  #: in a worker process: that of the current task
+failures = 0  #: in a worker process: the earlier attempts of the current task that have failed
+#: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
+inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
+working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
+
+
+def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a function and return its value. An `async def` function runs in a new event loop.
+
+    Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
+    exits when it leaves the function.
+    """
+    pid = os.getpid()
+    try:
+        value = function(*args, **kwargs)
+        kind = type(value)
+        if kind is CoroutineType:
+            import asyncio  # imported late: few functions need it
+
+            value = asyncio.run(value)
+    except BaseException as error:
+        if os.getpid() != pid:
+            exit_process(error)
+        raise
+    if os.getpid() != pid:
+        exit_process()
+    if kind not in _GENERATORS:
+        return value
+    raise TypeError(f"cannot pickle {kind.__name__!r} object: the function has `yield`; return a list of its values")
+
+
+class importing:
+    """Set `is_importing` while a worker process imports a user's modules.
+
+    A module that submits jobs at import time would otherwise do so again in each task, without end.
+    """
+
+    def __enter__(self) -> None:
+        global is_importing
+        is_importing = True
+
+    def __exit__(self, *error: object) -> None:
+        global is_importing
+        is_importing = False

@@ -1,0 +1,265 @@
+"""Recreates the `__main__` module of a client in worker processes, from the pickles of `pickler`.
+
+cloudpickle pickles the functions and classes of a script or a notebook by value, so that each pickle has copies of
+its own. With this module, calls behave as in a ProcessPoolExecutor: a worker process has a single `__main__`, whose
+functions share their globals, and in which pickle finds the client's definitions by name. Results that the client
+unpickles refer to its own functions and classes, and not to copies.
+
+Stored jobs have pickles that name `_globals`, `_make` and `_set_state`, so their parameters must not change.
+"""
+
+import io
+import os
+import pickle
+import sys
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from importlib.machinery import ModuleSpec
+from types import FunctionType, ModuleType
+from typing import Any, TypeAlias
+from weakref import WeakSet
+
+from msgspec import Struct, msgpack
+
+from tiflow.python import classes, reducers
+
+#: the first byte of a pickle that refers to objects of the one before it; no pickle begins with it
+CONTINUED = b"\0"
+
+Definition: TypeAlias = FunctionType | type
+
+DEFINED = (FunctionType, type, *reducers.TABLE)  #: types of the globals that pickle looks up by name
+
+
+class Origin(Struct, array_like=True):
+    """The process of a client."""
+
+    argv: list[bytes]
+    definitions: bytes  #: a compressed pickle of its functions and classes
+    package: str = ""  #: that of its script, with `python -m`
+
+
+class Main(ModuleType):
+    """The `__main__` module of a worker process.
+
+    It contains the definitions that came with the calls. The client's other definitions are loaded at the first use.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("__main__")
+        self._set_package("")
+
+    def _set_package(self, package: str) -> None:
+        # with a name that ends like this, multiprocessing does not import the script in the processes of a call
+        self.__spec__, self.__package__ = ModuleSpec(f"{package}.__main__".lstrip("."), None), package
+
+    def __getattr__(self, name: str) -> Any:
+        error = None if name.startswith("__") else _load_definitions()
+        if name in vars(self):
+            return vars(self)[name]
+        raise AttributeError(f"module '__main__' has no attribute {name!r}") from error
+
+
+_MODULE_ATTRIBUTES = frozenset(vars(Main()))
+
+definitions = b""  #: the compressed definitions of the client
+_current_main = b""  #: the last argument of `enter`
+_unloaded = False  #: whether `definitions` have not been loaded yet
+_initial_globals: dict[str, Any] = {}  #: globals at the start of each call: those after the initializer
+_initial_threads: set[threading.Thread] = set()  #: threads that need only these globals
+_kept_globals: dict[str, Any] = {}  #: set by the initializer; the calls' own versions must not replace them
+_kept_attributes: dict[tuple[type, str], Any] = {}  #: the same for attributes of classes
+_loading_call = False  #: whether a call is being loaded, whose definitions replace older ones
+_complete: WeakSet[Definition] = WeakSet()  #: definitions that only the pickle of a call may change
+
+
+# ---- parts of pickles
+
+
+class Globals(dict[str, Any]):
+    """Represents the globals of `__main__` in a pickle."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _globals, ()
+
+
+def _globals() -> dict[str, Any]:
+    main = sys.modules["__main__"]
+    return vars(main) if isinstance(main, Main) else {"__name__": "__main__"}
+
+
+def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduced) -> reducers.Reduced:
+    """Wrap what cloudpickle has reduced a definition to. `name` is its name in `__main__`, or ""."""
+    make, args, state, _, _, set_state = reduced
+    if isinstance(definition, type):
+        _complete.add(definition)
+        classes.prepare(definition, args, state)
+    return _make, (name, make, args), (name, set_state, state), None, None, _set_state
+
+
+def _make(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    is_class = classes.is_maker(make)
+    known = classes.find(args) if is_class else None
+    named = None if _loading_call else vars(sys.modules["__main__"]).get(name)
+    if isinstance(named, Definition) and (known is None or known is named):
+        _complete.add(named)
+        return named
+    if known is not None:
+        return known
+    return classes.rebuild(make, args) if is_class else make(*args)
+
+
+def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], None], Any]) -> None:
+    name, set_state, content = state
+    if _loading_call or made not in _complete:
+        if isinstance(made, type):
+            classes.reset(made, content)
+        set_state(made, content)
+    _complete.add(made)
+    main = sys.modules["__main__"]
+    if name and isinstance(main, Main):
+        setattr(main, name, made)
+
+
+def add_globals(data: Mapping[str, bytes]) -> None:
+    """Add the client's definitions and these pickled globals, for a function that looks them up by name."""
+    _load_definitions()
+    values = {}
+    with _beside_the_call():
+        for name, pickled in data.items():
+            with suppress(Exception):  # a module that the value needs may be missing
+                values[name] = pickle.loads(pickled)
+    _globals().update(values)
+
+
+# ---- the life of a worker process
+
+
+def enter(main: bytes) -> None:
+    """Give this worker process the arguments and definitions of a client, as returned by `pickler.dump_main`."""
+    global _current_main
+    if main != _current_main:
+        origin = msgpack.decode(main, type=Origin)
+        sys.argv[:] = map(os.fsdecode, origin.argv)
+        set_definitions(origin.definitions)
+        sys.modules["__main__"]._set_package(origin.package)
+        _current_main = main
+
+
+def set_definitions(pickled: bytes) -> None:
+    """Replace `__main__` of this process by one with the definitions of a client."""
+    global definitions, _unloaded
+    if not isinstance(sys.modules["__main__"], Main):
+        sys.modules.update(dict.fromkeys(reducers.MAIN_NAMES, Main()))
+        _initial_threads.update(threading.enumerate())
+    if pickled == definitions:
+        return
+    definitions, _unloaded = pickled, True
+    main = _globals()
+    older = {
+        name: value
+        for name, value in _initial_globals.items()
+        if name not in _kept_globals and isinstance(value, DEFINED)
+    }
+    if older:
+        for name in older:
+            main.pop(name, None)
+        _load_definitions()
+        _initial_globals.update({name: main.setdefault(name, value) for name, value in older.items()})
+
+
+def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[type, str], Any]) -> None:
+    """Make the present state of `__main__` the start of each call, and protect what the initializer has changed."""
+    _initial_globals.update({name: value for name, value in _globals().items() if not name.startswith("__")})
+    _initial_threads.update(threading.enumerate())
+    _kept_globals.update(changed_globals)
+    _kept_attributes.update(changed_attributes)
+
+
+def begin() -> None:
+    """Reset `__main__` before a call, so that it does not see what earlier calls changed."""
+    global _unloaded
+    if isinstance(sys.modules["__main__"], Main):
+        main = vars(sys.modules["__main__"])
+        names = main.keys() - _MODULE_ATTRIBUTES
+        if names and not _earlier_call_goes_on():
+            for name in names:
+                if not (name in _initial_globals or name.startswith("__") or isinstance(main[name], ModuleType)):
+                    del main[name]
+        main.update(_initial_globals)
+        _complete.clear()
+        _unloaded = True
+
+
+def _earlier_call_goes_on() -> bool:
+    """Whether a call has left a thread that is meant to finish its work, for which it needs its globals."""
+    return any(not (thread.daemon or thread in _initial_threads) for thread in threading.enumerate())
+
+
+class Loader:
+    """Unpickles the function of a call, and then its arguments, which may refer to the function's objects.
+
+    The pickles include the parts of the client's `__main__` that they need, as of the submission of the call.
+    """
+
+    _file: io.BytesIO
+    _unpickler: pickle.Unpickler
+    _buffers: list[Any]
+
+    def load(self, pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
+        """`buffers` and `skipped`: see `packing.Package`."""
+        global _loading_call
+        if pickled[:1] == CONTINUED:
+            self._file.__init__(pickled)  # type: ignore[misc]  # an unpickler cannot get another file
+            self._file.seek(len(CONTINUED))
+        else:
+            self._file = io.BytesIO(pickled)
+            self._buffers = []
+            self._unpickler = pickle.Unpickler(self._file, buffers=self._buffers)
+        self._buffers += buffers  # its iterator goes on with them
+        _loading_call = True
+        try:
+            for _ in range(skipped):
+                self._unpickler.load()
+            value = self._unpickler.load()
+            while self._file.tell() < len(pickled):  # what the call finds without naming it
+                self._unpickler.load()
+            return value
+        finally:
+            _loading_call = False
+            if _kept_globals or _kept_attributes:
+                _restore_kept()
+
+
+def _restore_kept() -> None:
+    _globals().update(_kept_globals)
+    for (owner, name), value in _kept_attributes.items():
+        setattr(owner, name, value)
+
+
+def _load_definitions() -> Exception | None:
+    """Add the client's definitions that did not come with a call. Return the error if loading them failed."""
+    global _unloaded
+    if not _unloaded or not definitions:
+        return None
+    _unloaded = False
+    try:
+        with _beside_the_call():
+            _globals().update(pickle.loads(zlib.decompress(definitions)))
+    except Exception as error:  # noqa: BLE001  a module that a definition needs may be missing
+        return error
+    return None
+
+
+@contextmanager
+def _beside_the_call() -> Iterator[None]:
+    """Load pickles that have their own copies of the call's globals, which must not replace them."""
+    global _loading_call
+    present, was_loading, _loading_call = dict(_globals()), _loading_call, False
+    try:
+        yield
+    finally:
+        _loading_call = was_loading
+        _globals().update(present)

@@ -1,0 +1,159 @@
+"""Reduces the objects of which a process must have only one.
+
+A copy of a sentinel such as `dataclasses.MISSING` fails each comparison with `is`. A copy of the generator behind
+`random.random` draws the same numbers in each call.
+
+Other objects that a script has imported are copied, with the changes that it has made to them. Where that is likely
+to give wrong results, the client warns.
+"""
+
+import logging
+import random
+import sys
+import traceback
+import warnings
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from importlib import import_module
+from itertools import takewhile
+from types import FunctionType, ModuleType
+from typing import Any
+
+from tiflow.python.reducers import MAIN_NAMES, Reduced
+
+#: name of a type → module and name of its instance that belongs to the process
+_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
+#: variables that describe the process, so that those of the client are wrong
+_OF_PROCESS = {"environ": "os", "environb": "os", "path": "sys", "modules": "sys"}
+
+
+def reduce(obj: object) -> Reduced | None:
+    """Reduce an object to its name, if it is a default generator, or a sentinel in the module of its class."""
+    kind: type = type(obj)
+    found = _instances(kind).get(id(obj))
+    if found is None or (kind.__name__ not in _GENERATORS and object.__getstate__(obj) is not None):
+        return None
+    return _import, found[1:]
+
+
+@lru_cache(maxsize=1_024)
+def _instances(kind: type) -> dict[int, tuple[object, str, str]]:
+    module, name = _GENERATORS.get(kind.__name__, ("", ""))
+    if type(generator := _variables(module).get(name)) is kind:
+        return {id(generator): (generator, module, name)}
+    if kind.__module__ in MAIN_NAMES or not _is_plain(kind) or not all(name.startswith("_") for name in dir(kind)):
+        return {}
+    return {
+        id(value): (value, kind.__module__, name)
+        for name, value in _variables(kind.__module__).copy().items()
+        if type(value) is kind
+    }
+
+
+def _is_plain(kind: type) -> bool:
+    """Whether instances have no data but attributes, and pickle would copy them."""
+    methods = ("__new__", "__reduce__", "__reduce_ex__", "__getstate__")
+    return kind is not object and all(getattr(kind, name) is getattr(object, name) for name in methods)
+
+
+def reduce_by_name(obj: object) -> Reduced | None:
+    """Reduce an `object()` to its name in a module, if it has one."""
+    return (_import, found) if (found := _find(obj)) else None
+
+
+def reduce_once(obj: object) -> Reduced:
+    """Reduce an `object()` in a variable, whose id is not reused soon, to one for each worker process."""
+    return _sentinel, (id(obj),)
+
+
+@lru_cache(maxsize=1_024)
+def _find(obj: object) -> tuple[str, str] | None:
+    modules = (module for module in list(sys.modules) if module not in MAIN_NAMES)
+    found = ((one, name) for one in modules for name, value in _variables(one).copy().items() if value is obj)
+    return next(found, None)
+
+
+def refer_to_process(named: dict[str, Any]) -> None:
+    """Replace globals such as that of `from os import environ` by references to those of the worker process."""
+    for name in named.keys() & _OF_PROCESS.keys():
+        if named[name] is _variables(_OF_PROCESS[name]).get(name):
+            named[name] = _Reference((_OF_PROCESS[name], name))
+
+
+class _Reference(tuple[str, str]):
+    def __reduce__(self) -> Reduced:
+        return _import, tuple(self)
+
+
+def is_generator(kind: type) -> bool:
+    """Whether instances draw random numbers from a state of their own."""
+    is_named = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith(("numpy.", "torch"))
+    return is_named or issubclass(kind, random.Random)
+
+
+def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> None:
+    """Warn of the globals of a function, and of the random generators anywhere in it, of which a copy is likely to
+    give wrong results."""
+    problems = []
+    for name, value in used.items():
+        kind: type = type(value)
+        if _has_identity(kind) and not reduce(value) and _functions_use(module := _module_of(name, id(value)), name):
+            problems.append(f"the global {name}, but the functions of {module} use their own{advice(name, value)}")
+    for generator in generators[:1]:
+        kind = type(generator)
+        inner = f"a {kind.__module__.partition('.')[0]}.{kind.__name__} inside the function or its globals"
+        what = next((f"the global {name}" for name, value in used.items() if value is generator), inner)
+        problems.append(f"{what}, so all calls draw the same random numbers from it; create it in the function")
+    for problem in problems:
+        warnings.warn(f"each call gets a copy of {problem}", RuntimeWarning, stacklevel=_own_frames() + 1)
+
+
+def _own_frames() -> int:
+    """Count the frames of tiflow between the caller and the user's code."""
+    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe(1)))
+    return sum(1 for _ in takewhile(lambda name: name.startswith("tiflow."), names))
+
+
+def advice(name: str, value: object) -> str:
+    """Return how to avoid the copy of a global that the script has imported; "" if it is its own."""
+    module = _module_of(name, id(value))
+    return module and f"; to use that of the worker process, write `import {module}` and `{module}.{name}`"
+
+
+@lru_cache(maxsize=1_024)
+def _has_identity(kind: type) -> bool:
+    return issubclass(kind, dict | list | set) or (_is_plain(kind) and not issubclass(kind, logging.Logger))
+
+
+@lru_cache(maxsize=1_024)
+def _module_of(name: str, identity: int) -> str:
+    modules = (one for one in (*sys.modules,) if one not in (*MAIN_NAMES, "builtins", _OF_PROCESS.get(name)))
+    return next((module for module in modules if id(_variables(module).get(name)) == identity), "")
+
+
+@lru_cache(maxsize=1_024)
+def _functions_use(module: str, name: str) -> bool:
+    """Whether a function or method of a module names one of its globals."""
+    variables = _variables(module)
+    values = list(variables.values())
+    values += [one for cls in values if issubclass(type(cls), type) for one in vars(cls).values()]
+    return any(
+        type(one) is FunctionType and one.__globals__ is variables and name in one.__code__.co_names for one in values
+    )
+
+
+def _variables(module: str) -> dict[str, Any]:
+    """Return the variables of a module, without loading a lazy one."""
+    found = sys.modules.get(module)
+    is_module = issubclass(type(found), ModuleType)
+    variables: dict[str, Any] = object.__getattribute__(found, "__dict__") if is_module else {}
+    return variables
+
+
+def _import(module: str, name: str) -> Any:
+    return getattr(import_module(module), name)
+
+
+@lru_cache(maxsize=1_024)
+def _sentinel(_key: int) -> object:
+    return object()

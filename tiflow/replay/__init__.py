@@ -1,0 +1,1 @@
+"""Runs workflows in worker processes, by replaying their recorded steps."""

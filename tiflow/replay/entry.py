@@ -1,0 +1,92 @@
+"""What a worker process calls for a task of a durable job."""
+
+import inspect
+import json
+import os
+import pickle
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import convert, msgpack
+
+from tiflow.errors import TaskStopped
+from tiflow.python import calls, running
+from tiflow.python.running import Attempt, Process
+from tiflow.replay.data import Arguments, Store
+from tiflow.replay.ledger import ask
+from tiflow.replay.perform import perform
+from tiflow.replay.replay import Replay
+from tiflow.spec.failures import CannotRun, describe
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
+from tiflow.spec.notifications import EVENT_VARIABLE
+from tiflow.spec.steps import Step, StepRequest
+
+
+def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
+    """Return the result of the task. Raises CannotRun if it has failed, and TryAgain."""
+    try:
+        arguments = convert(item, Arguments)
+    except ValueError as error:
+        raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
+    run = _run_step if arguments.step else _run_job
+    return run(process, attempt, function, arguments, Store(process, attempt))
+
+
+def _run_job(
+    process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
+) -> bytes:
+    process.unwinds = False
+    try:
+        replay = running.job = Replay(process, attempt, store)
+        try:
+            args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
+            if attempt.spec.cause is not None and _takes_argument(function):  # of on_failure
+                args = [json.loads(os.environ[EVENT_VARIABLE])]
+            value = replay.finish(running.run(function, *args, **kwargs))
+            result = calls.encode(value)
+        except BaseException as error:  # noqa: BLE001  whatever the user raises
+            replay.ledger.check_complete(describe(error)[:300])
+            encoded = calls.failure(error, attempt.mask)
+            replay.finish_calls()
+            replay.record_end(lambda: store.outcome(encoded))
+            raise _failed(encoded) from None
+        if item.is_child:  # its parent takes the outcome from this step
+            replay.record_end(lambda: store.outcome(calls.success(value)))
+        return result
+    finally:
+        running.job, process.unwinds = None, True
+
+
+def _takes_argument(function: Callable[..., Any]) -> bool:
+    return any(one.kind < one.KEYWORD_ONLY for one in inspect.signature(function).parameters.values())
+
+
+def _run_step(
+    process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
+) -> bytes:
+    """A small outcome is the result of the task, which is faster. Others are recorded first."""
+    known: list[Step] = []
+    while (item.inputs or attempt.number > 1) and len(known) <= item.inputs:
+        known += ask(process, StepRequest(len(known))).steps
+    if known and known[0].outcome is not None:  # an earlier attempt was lost just after it had recorded this
+        outcome = known[0].outcome
+    else:
+        may_retry = item.retry_on and attempt.spec.retry.allows_retry(attempt.failures + 1)
+        retry_on, inputs = pickle.loads(item.retry_on) if may_retry else (), known[1 : 1 + item.inputs]
+        outcome = perform(function, item.step, item.path, store.read(item.pickled), inputs, retry_on, attempt, store)
+        if process.stopped:
+            raise TaskStopped
+        if not outcome.error and isinstance(outcome.data, bytes) and len(outcome.data) <= RESULT_INLINE_BYTES_MAX:
+            return outcome.data
+        ask(process, StepRequest(outcome=outcome))
+    if outcome.error:
+        raise _failed(outcome.data) if outcome.data and isinstance(outcome.data, bytes) else CannotRun(outcome.error)
+    return b""
+
+
+def _failed(encoded: bytes) -> CannotRun:
+    """Write the traceback of a failure to the log of the task."""
+    _, _, description, trace = msgpack.decode(encoded)
+    print(trace, end="", file=sys.stderr)
+    return CannotRun(description)

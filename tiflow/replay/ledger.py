@@ -1,0 +1,150 @@
+"""The steps of a job as its job master knows them, and its requests to the leader."""
+
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import msgpack
+
+from tiflow.base.decoders import decoder
+from tiflow.python.running import Process
+from tiflow.spec.model import Millis
+from tiflow.spec.record import share_defaults
+from tiflow.spec.steps import (
+    ANY,
+    CALL,
+    END,
+    JOB,
+    LINGER_MS_MAX,
+    NAME_CHARS_MAX,
+    REQUEST_BYTES_MAX,
+    Step,
+    StepReply,
+    StepRequest,
+    StepSpec,
+)
+
+LINGER_MS_MIN = 50
+_RULE = (
+    "a durable job must take the same steps each time; move clocks, random numbers, files and the network into tasks"
+)
+
+_has_replayed = False
+_encode = msgpack.Encoder().encode
+_decode_reply: Callable[[bytes], StepReply] = decoder(StepReply)
+
+
+def ask(process: Process, request: StepRequest) -> StepReply:
+    """Send a request to the leader. The process exits if the reply says so, or has an error that cannot pass."""
+    share_defaults(request)
+    if len(data := _encode(request)) > REQUEST_BYTES_MAX:
+        process.leave(
+            f"step {request.begin[0].number}, {request.begin[0].name}: its function has {len(data)} bytes with the "
+            f"globals that it uses, and may have {REQUEST_BYTES_MAX}; pass large values as arguments"
+        )
+    reply = _decode_reply(process.ask(data))
+    if reply.must_exit:
+        process.leave()
+    if reply.error and not ((reply.is_full or reply.is_taken) and request.begin):
+        process.leave(_rejection(request, reply))
+    return reply
+
+
+def _rejection(request: StepRequest, reply: StepReply) -> str:
+    return "".join(f"step {one.number}, {_shown(one)}: " for one in request.begin[:1]) + reply.error
+
+
+class Ledger:
+    """Always has all changes up to some `Step.order`, so steps end in the same order in each replay."""
+
+    def __init__(self, process: Process, *, is_first_attempt: bool) -> None:
+        global _has_replayed
+        self._began_s = time.process_time() if _has_replayed else 0.0  # the first one has also imported the modules
+        _has_replayed = True
+        self.steps: dict[int, Step] = {}  #: by number
+        self.ended: list[int] = []  #: numbers, in the order in which they have ended
+        self.count = 0  #: steps that the function has come to
+        self._counts: Counter[tuple[str, str]] = Counter()  #: the same by kind and name
+        self._process = process
+        self._order = 0
+        self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
+        if not is_first_attempt:
+            self.send()
+        self._recorded = max(self.steps, default=0)
+
+    @property
+    def linger_ms(self) -> Millis:
+        """How long to wait for a step before the job is suspended: about what it would cost to continue it."""
+        return min(max(LINGER_MS_MIN, int(2_000 * self._replay_s)), LINGER_MS_MAX)
+
+    def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
+        """Return the next step of the function. If another one was recorded, the job fails."""
+        self.count += 1
+        name, line = name[:NAME_CHARS_MAX], "" if kind == END else _line()
+        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
+        self._counts[kind, name] += 1
+        if self.count == max(1, self._recorded):
+            self._replay_s = time.process_time() - self._began_s
+        known = self.steps.get(self.count)
+        if known is not None and (known.spec.kind, known.spec.name, known.spec.digest) != (kind, spec.name, digest):
+            is_same = (known.spec.kind, known.spec.name) == (kind, spec.name)
+            self.diverge(known, _shown(spec) + " with other arguments" * is_same)
+        return spec
+
+    def check_complete(self, instead: str) -> None:
+        """Fail the job if the function has ended before a recorded step."""
+        later = [step for number, step in self.steps.items() if number > self.count and step.spec.kind != END]
+        if later:
+            self.diverge(min(later, key=lambda step: step.spec.number), instead)
+
+    def diverge(self, recorded: Step, instead: str) -> None:
+        spec = recorded.spec
+        self._process.leave(
+            f"the replay differs: step {spec.number} was {_shown(spec)}, and now is {instead}; {_RULE}"
+        )
+
+    def send(self, **fields: Any) -> str:
+        """Send a `StepRequest`, and read all changes. If the job or its project is full, wait for room. Return the
+        error if the id of a child is taken, and otherwise ""."""
+        while (reply := ask(self._process, request := StepRequest(self._order, **fields))).error:
+            if reply.is_taken:
+                return reply.error
+            first = request.begin[0].number
+            if reply.need is None and not any(number < first for number in self.running()):
+                self._process.leave(_rejection(request, reply))
+            self.send(awaits=ANY, linger_ms=self.linger_ms, need=reply.need)
+        self._take(reply)
+        while reply.more:
+            self._take(reply := ask(self._process, StepRequest(self._order)))
+        return ""
+
+    def _take(self, reply: StepReply) -> None:
+        for step in reply.steps:
+            self.steps[step.spec.number], self._order = step, step.order
+            if step.outcome is not None:
+                self.ended.append(step.spec.number)
+
+    def has_ended(self, number: int) -> bool:
+        return number in self.steps and self.steps[number].outcome is not None
+
+    def running(self) -> list[int]:
+        """Return the numbers of the calls and jobs that have not ended."""
+        return [one for one, step in self.steps.items() if step.outcome is None and step.spec.kind in (CALL, JOB)]
+
+
+def _shown(spec: StepSpec) -> str:
+    if spec.kind == END:
+        return "the end of the function"
+    return f"{spec.kind} {spec.name}".rstrip() + f" at {spec.line}"
+
+
+def _line() -> str:
+    """Return the place in the user's code that has called tiflow."""
+    frame = sys._getframe(1)
+    while frame.f_back and str(frame.f_globals.get("__name__")).startswith("tiflow."):
+        frame = frame.f_back
+    name = os.path.basename(frame.f_code.co_filename).encode("utf-8", "backslashreplace").decode()
+    return f"{name}:{frame.f_lineno}"[-NAME_CHARS_MAX:]

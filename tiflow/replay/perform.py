@@ -1,0 +1,110 @@
+"""Runs a call as a step, in the process of its job or in a task of its own."""
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tiflow.errors import TaskFailed, TaskStopped
+from tiflow.python import calls, running
+from tiflow.python.running import Attempt, run
+from tiflow.replay import data
+from tiflow.spec.failures import TryAgain, describe
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.names import key_of
+from tiflow.spec.steps import Outcome, Step
+
+_current: "CurrentStep | None" = None
+
+
+@dataclass(frozen=True)
+class CurrentStep:
+    """The step that is running, as `tiflow.current_step` returns it."""
+
+    job_id: str  #: "" outside of the cluster
+    number: int  #: counts the steps of a durable job from 1; 0 elsewhere
+    attempt: int  #: grows each time that the step runs again, but need not begin at 1, and goes back in a restore
+    #: an idempotency key of 32 characters: the same in all attempts of the step, also after a restore, and different
+    #: for all other steps
+    key: str
+    #: a fencing token below 2^53: higher each time that the step runs again, also after a restore; 0 outside of the
+    #: cluster
+    fence: int = 0
+
+
+def current_step() -> CurrentStep:
+    """Return the step in which this code runs. A task of an ordinary job counts as one step. Elsewhere, as in a
+    test, each call returns a new key."""
+    if _current is not None:
+        return _current
+    env = os.environ
+    if running.job is not None or "TIFLOW_JOB_KEY" not in env:
+        return CurrentStep("", 0, 1, os.urandom(16).hex())
+    task = env.get("TIFLOW_ITEM_KEY") or int(env["TIFLOW_INDEX"])
+    key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
+    return CurrentStep(env["TIFLOW_JOB_ID"], 0, int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]))
+
+
+def perform(
+    function: Callable[..., Any],
+    number: int,
+    path: str,
+    pickled: bytes,
+    inputs: Sequence[Step],
+    retry_on: Any,
+    attempt: Attempt,
+    store: data.Store,
+) -> Outcome:
+    """Call a function with pickled arguments, unless one of its `inputs` has failed: then that is the outcome.
+
+    Raises:
+        TryAgain: It has raised an exception in `retry_on`.
+        TaskStopped: The task was stopped.
+    """
+    global _current
+    if failure := first_failure(inputs):
+        return failure
+    by_number = {step.spec.number: step for step in inputs}
+
+    def call() -> Any:
+        args, kwargs = data.load(pickled, lambda one: value_of(by_number[one], store))
+        try:
+            return run(function, *args, **kwargs)
+        except BaseException as error:
+            if calls.is_retried(error, retry_on):
+                raise TryAgain(describe(error)) from None
+            _drop_unpicklable(error)
+            raise
+
+    key = derive_key(attempt.job_key, path)
+    _current = CurrentStep(os.environ.get("TIFLOW_JOB_ID", ""), number, attempt.number, key, attempt.fence)
+    try:
+        encoded = calls.call(call, (), {}, TaskStopped, attempt.mask)
+    finally:
+        _current = None
+    return store.outcome(encoded)
+
+
+def _drop_unpicklable(error: BaseException) -> None:
+    """Let the function catch an exception by its class although it has, for example, a connection."""
+    for name, value in vars(error).items():
+        try:
+            calls.dumps(value)
+        except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+            vars(error)[name] = None
+
+
+def first_failure(steps: Sequence[Step]) -> Outcome | None:
+    return next((step.outcome for step in steps if step.outcome and step.outcome.error), None)
+
+
+def value_of(step: Step, store: data.Store) -> Any:
+    """Return the value of a call or a job that has ended, or raise its exception."""
+    assert step.outcome is not None
+    if not step.outcome.data:
+        # with its project, because the error may be read in another one
+        own_id = key_of(os.environ.get("TIFLOW_PROJECT", DEFAULT_PROJECT), os.environ.get("TIFLOW_JOB_ID", ""))
+        job_id = step.child_id or own_id
+        raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
+    return calls.value_of(store.read(step.outcome.data))

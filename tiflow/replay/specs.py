@@ -1,0 +1,83 @@
+"""The specs of the tasks and jobs that a durable job starts. They get its code, files, packages and secrets."""
+
+import os
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.client.options import JobOptions, PoolOptions, checked, group_spec, job_spec
+from tiflow.errors import InvalidArgument
+from tiflow.python import calls, pickler
+from tiflow.replay.data import Arguments
+from tiflow.sdk.workflow import Job, as_job
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
+
+NAME_CHARS_MAX = 60
+
+
+def name_of(function: Callable[..., Any]) -> str:
+    """Return a name that can be part of an id."""
+    name = getattr(function, "__name__", None) or type(function).__name__
+    return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
+
+
+def work_of(master: GroupSpec, function: Callable[..., Any]) -> Python:
+    """Name a function if the code of the job has it, and otherwise pickle it. Raises the errors of pickling."""
+    module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
+    is_in_code = calls.has_name(function) or (
+        module == "__main__" and vars(sys.modules[module]).get(name) is function
+    )
+    pickled = b"" if is_in_code else pickler.dump_for_call(function)[0]
+    assert isinstance(master.work, Python)
+    return replace(master.work, function=f"{module}:{name}", pickled=pickled)
+
+
+def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
+    """Return a group without tasks. `options`: `PoolOptions`. Raises InvalidArgument."""
+    return _group(master, replace(work, code=b""), checked(options, PoolOptions))  # the leader adds the code
+
+
+def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
+    blobs = tuple(one for index, item in enumerate(items) for one in item.attachments(index))
+    return replace(
+        group, name=name, count=len(items), items=items_encode(items), attachments=group.attachments + blobs
+    )
+
+
+def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any], item: Arguments) -> JobSpec:
+    """`options`: `JobOptions`. Raises InvalidArgument, and the errors of pickling."""
+    given = with_jobs(options, lambda job: child(master, job._function, job._job_options(), Arguments()))
+    given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
+    return job_spec(
+        (with_items(_group(master, work_of(master, function), given), MASTER_GROUP, [item]),), given, open=True
+    )
+
+
+def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Job[..., Any]], JobSpec]) -> dict[str, Any]:
+    """Check `JobOptions`, and replace the functions in `on_failure` and `on_success` by their specs."""
+    jobs = {key: job for key in ("on_failure", "on_success") if (job := as_job(options.get(key)))}
+    return checked({**options, **{key: spec_of(job) for key, job in jobs.items()}}, JobOptions)
+
+
+def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
+    group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
+    packages = group.packages or master.packages
+    if options.get("working_dir") and master.files is None:
+        raise InvalidArgument(f"working_dir of {work.function}: steps get the files of their job; give it to that")
+    if packages is not None and packages.file:
+        if os.path.basename(packages.file) != os.path.basename(master.packages.file if master.packages else ""):
+            raise InvalidArgument(f"env of {work.function}: give this file to the job, or list the packages")
+        packages = master.packages
+    roles = ("value", "pack", "file", *["packages"] * (packages == master.packages))
+    return replace(
+        group,
+        files=master.files,
+        directory=master.directory,
+        packages=packages,
+        secrets=master.secrets | group.secrets,
+        attachments=tuple(one for one in master.attachments if not one.stop and one.role in roles),
+    )

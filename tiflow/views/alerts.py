@@ -1,0 +1,127 @@
+"""What is wrong with a cluster, and what to type next."""
+
+from collections.abc import Iterator
+from shlex import quote
+
+from tiflow.base.values import is_local_address
+from tiflow.views.health import diagnose, master_warnings
+from tiflow.views.overview import Alert, ClusterOverview, Problem
+from tiflow.views.records import HoldInfo, MetadataInfo, UpgradeInfo
+from tiflow.views.upgrade import obstacles, pending_upgrade
+
+CRITICAL, WARNING, INFO = "critical", "warning", "info"
+#: by the state of a problem: the verb, and the commands for one and for all
+_PROBLEMS = {
+    "gone": ("is gone", "executor get", "executor list"),
+    "unhealthy": ("is unhealthy", "executor get", "executor list"),
+    "blocked": ("cannot start", "schedule get", "schedule list"),
+    "stopped": ("cannot continue after the restore", "job get", "job list --state Paused"),
+    "failed": ("failed", "job errors", "job list --state Failed"),
+    "failing": ("is failing", "job errors", "job list --state Running"),
+    "waiting": ("waits", "job explain", "job list"),
+}
+
+
+def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
+    """Return the alerts, the most severe first."""
+    stale = " --stale" * overview.stale
+    found = [*_masters(overview), *_storage(overview), *_executors(overview)]
+    found += (_problem(one, stale) for one in overview.problems)
+    for state in filter(_PROBLEMS.__contains__, overview.more):
+        kind = next(one.kind for one in overview.problems if one.state == state)
+        found.append(Alert(WARNING, state, f"there are more {state} {kind}s", f"tiflow {_PROBLEMS[state][2]}{stale}"))
+    for state in filter(overview.more.__contains__, ("lost", "degraded")):
+        found.append(Alert(WARNING, state, f"more projects have {state} data", "tiflow project list"))
+    found += _maintenance(overview)
+    return tuple(sorted(found, key=lambda alert: (CRITICAL, WARNING, INFO).index(alert.level)))
+
+
+def describe_hold(hold: HoldInfo) -> str:
+    return f"executors keep their tasks for {hold.left_s:.0f} s without a leader"
+
+
+def describe_upgrade(upgrade: UpgradeInfo) -> str:
+    return "; ".join(filter(None, (f"to format {upgrade.format}, not finalized", obstacles(upgrade))))
+
+
+def describe_backlog(database: MetadataInfo) -> str:
+    text = f"{database.behind:,} changes and {database.lag_s:,} s"
+    if database.refused:
+        text += f", and has rejected {database.refused:,} of the jobs"
+    return text
+
+
+def _masters(overview: ClusterOverview) -> Iterator[Alert]:
+    silent = f"the leader does not answer {overview.answered_by}" if overview.stale else ""
+    if trouble := diagnose(overview.masters) or silent:
+        yield Alert(CRITICAL, "masters", trouble, "tiflow raft status")
+    for warning in master_warnings(overview.masters):
+        yield Alert(WARNING, "masters", warning, "tiflow raft status")
+
+
+def _storage(overview: ClusterOverview) -> Iterator[Alert]:
+    database = overview.metadata
+    if database.archive_error:
+        text = f"the archive of the leader has an error: {database.archive_error}"
+        yield Alert(WARNING, "archive", text, "tiflow cluster status")
+    if database.state == "unavailable":
+        text = f"the metadata database is down; jobs run, but none expire from the masters: {database.error}"
+        yield Alert(WARNING, "metadata", text.removesuffix(": "), "tiflow cluster status")
+    elif database.has_backlog:
+        text = f"the metadata database has a backlog of {describe_backlog(database)}; these jobs do not expire"
+        yield Alert(WARNING, "metadata", text, "tiflow cluster status")
+    if database.backup_error:
+        yield Alert(
+            WARNING, "backup", f"the last backup failed: {database.backup_error}", "tiflow cluster backup FILE"
+        )
+
+
+def _executors(overview: ClusterOverview) -> Iterator[Alert]:
+    if overview.stale or overview.executors["alive"]:
+        return
+    join = f"tiflow executor --join {','.join(one.address for one in overview.masters)}"
+    if not all(is_local_address(one.address) for one in overview.masters):
+        join += " --addr 0.0.0.0:10241 --advertise-addr ITS_IP:10241"
+    if overview.open_join is not None and not overview.open_join.closed:
+        join += " --open-join"
+    is_drained = overview.executors["draining"] or overview.executors["drained"]
+    text, command = (
+        ("all executors are drained", "tiflow executor undrain NAME")
+        if is_drained
+        else ("no executor is alive", join)
+    )
+    if waiting := overview.tasks_waiting:
+        text += f"; tasks that wait: {waiting:,}"
+    yield Alert(CRITICAL if waiting else WARNING, "executors", text, command)
+
+
+def _problem(problem: Problem, option: str) -> Alert:
+    if problem.kind == "data":
+        text = f"data of project {problem.name} is {problem.state}: {problem.reason}"
+        return Alert(WARNING, problem.state, text, "tiflow executor list -o wide")
+    verb, command, _ = _PROBLEMS.get(problem.state, (f"is {problem.state}", f"{problem.kind} get", ""))
+    text = f"{problem.kind} {problem.name} {verb}: {problem.reason}"
+    return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(problem.name)}{option}", problem.at_ms)
+
+
+def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
+    if overview.open_join is not None and not overview.open_join.closed:
+        text = "joining is open: anyone who reaches a master can join as an executor, without a token"
+        yield Alert(WARNING, "joining", text, "tiflow cluster close-joining")
+    for token in overview.expiring_tokens:
+        text = f"token {token.id} of {token.name} expires soon: an administrator must create another one"
+        command = f"tiflow token create {quote(token.name)} --role ROLE"
+        yield Alert(WARNING, "tokens", text, command, token.expires_at_ms)
+    if overview.hold is not None:
+        names = ", ".join(overview.hold.unconfirmed)
+        text = f"hold: {describe_hold(overview.hold)}" + (f"; not confirmed by {names}" if names else "")
+        yield Alert(WARNING if names else INFO, "hold", text, "tiflow cluster status")
+    if overview.format and not overview.stale and (upgrade := pending_upgrade(overview.format, overview.masters)):
+        command = "tiflow raft status -o wide" if obstacles(upgrade) else "tiflow cluster finalize-upgrade"
+        yield Alert(INFO, "upgrade", f"upgrade {describe_upgrade(upgrade)}", command)
+    current = {one.version for one in overview.masters if one.reachable}
+    if others := [
+        f"{count} on {name or 'unknown'}" for name, count in overview.versions.items() if name not in current
+    ]:
+        text = f"executors run another release than the masters ({', '.join(sorted(current))}): {', '.join(others)}"
+        yield Alert(INFO, "versions", text, "tiflow executor list -o wide")

@@ -1,0 +1,73 @@
+"""The values that describe attempts and failures to users. The rules of `views` apply."""
+
+from msgspec import Struct
+
+from tiflow.spec.model import Millis
+from tiflow.views.records import TaskInfo
+
+ATTEMPTS_MAX = 5_000  #: in one answer
+
+
+class Attempt(Struct, frozen=True, gc=False):
+    """An attempt of a task, or of several short tasks that were measured together. None means unknown."""
+
+    executor: str  #: name of the executor
+    group: str  #: name of the group; "" in a merged bar of a timeline
+    index: int  #: index of the first task
+    tasks: int  #: number of tasks
+    attempt: int  #: number of the attempt; 0 in a merged bar of a timeline
+    outcome: str  #: placed, running, succeeded, failed, canceled, lost, released or result-lost
+    placed_at_ms: Millis | None = None  #: when the executor got the tasks
+    started_at_ms: Millis | None = None  #: start of the first task
+    ended_at_ms: Millis | None = None  #: end of the last task
+    duration_ms: float | None = None  #: run time per task
+    cpu_s: float | None = None  #: CPU time per task
+    memory_bytes: int | None = None  #: highest resident memory
+    exit_code: int | None = None  #: of a command; -N if signal N killed it
+    reason: str = ""  #: why it did not succeed
+
+
+class TaskAttempts(Struct, frozen=True):
+    """A task and its attempts."""
+
+    task: TaskInfo  #: current state
+    attempts: tuple[Attempt, ...]  #: oldest first
+    missing: dict[str, str]  #: by name of an executor: why its measurements are missing
+
+
+class Timeline(Struct, frozen=True):
+    """The attempts of a job, in the order of their starts."""
+
+    bars: tuple[Attempt, ...]
+    omitted: int  #: bars beyond the limit that have different executors or outcomes, and so cannot be merged
+    missing: dict[str, str]  #: as in `TaskAttempts`
+
+
+class ErrorGroup(Struct, frozen=True):
+    """Failed tasks whose errors differ only in numbers and paths."""
+
+    message: str  #: the error, with … for the parts that differ
+    count: int  #: number of tasks
+    executors: dict[str, int]  #: number of tasks by executor, for the 20 executors with the most
+    example: str  #: error of the first task
+    group: str  #: its group
+    index: int  #: its index
+
+
+class JobErrors(Struct, frozen=True):
+    """The tasks of a job that failed after their last retry."""
+
+    errors: tuple[ErrorGroup, ...]  #: the most frequent first
+    omitted: int  #: failed tasks that are in none of these
+
+
+class PlacedTask(Struct, frozen=True):
+    """A task that is placed on an executor or runs there."""
+
+    job_id: str  #: id of the job
+    group: str  #: name of the group
+    index: int  #: index of the task in its group
+    attempt: int  #: number of the attempt
+    state: str  #: placed or running
+    placed_at_ms: Millis  #: time of the placement
+    placement: int  #: number of the placement, which the tasks of a batch share

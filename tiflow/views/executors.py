@@ -1,0 +1,24 @@
+"""Selects executors from their list."""
+
+from collections.abc import Collection, Iterable, Mapping
+
+from tiflow.errors import NotFound
+from tiflow.views.records import ExecutorInfo
+
+STATES = ("alive", "draining", "drained", "gone")
+
+
+def matches(executor: ExecutorInfo, states: Collection[str], labels: Mapping[str, str]) -> bool:
+    """Whether it has one of the states, if there are any, and all labels."""
+    return (not states or executor.state in states) and labels.items() <= executor.labels.items()
+
+
+def by_name(executors: Iterable[ExecutorInfo]) -> dict[str, ExecutorInfo]:
+    """Return for each name the executor that has it now, or had it last."""
+    return {one.name: one for one in sorted(executors, key=lambda one: (one.name, one.incarnation))}
+
+
+def find(named: Mapping[str, ExecutorInfo], name: str, listing: str = "`tiflow executor list`") -> ExecutorInfo:
+    if name not in named:
+        raise NotFound(f"executor {name[:128]} not found; {listing} lists the executors")
+    return named[name]

@@ -1,0 +1,121 @@
+"""Judges the health of a cluster by the status of its masters."""
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from tiflow.base.terminal import size
+from tiflow.base.values import OFFSET_MS_MAX, is_local_address, show_offset
+
+if TYPE_CHECKING:
+    from tiflow.views.records import MasterInfo
+
+
+def majority_of(masters: Sequence["MasterInfo"]) -> int:
+    return len(masters) // 2 + 1
+
+
+def leader_of(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
+    """Return the leader that has answered. One of an earlier term, or without a majority, is about to step down."""
+    if sum(master.reachable for master in masters) < majority_of(masters):
+        return None
+    newest = max(master.term for master in masters)
+    return next((master for master in masters if master.role == "leader" and master.term == newest), None)
+
+
+def role_of(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> str:
+    if master.role == "leader" and master is not leader_of(masters):
+        return "ex-leader"
+    return "learner" if master.learner else master.role
+
+
+def can_vote(master: "MasterInfo") -> bool:
+    return master.reachable and not master.learner and master.role != "forming"
+
+
+def diagnose(masters: Sequence["MasterInfo"]) -> str:
+    """Return why the cluster cannot schedule, with the remedy; "" if it can."""
+    majority = majority_of(masters)
+    reachable = [master for master in masters if master.reachable]
+    down = [master.name or master.address for master in masters if not master.reachable]
+    if unformed := _why_not_formed(reachable, down):
+        return unformed
+    if len(reachable) < majority:
+        return (
+            f"no quorum: {len(reachable)} of {len(masters)} masters respond, {majority} are needed; "
+            f"start {majority - len(reachable)} of {', '.join(down)}"
+        )
+    leader = leader_of(masters)
+    learners = [master.name or master.address for master in reachable if master.learner]
+    if leader is None and len(reachable) - len(learners) < majority:
+        return (
+            f"no leader: {', '.join(learners)} lost its data and cannot vote until it has caught up; start the "
+            "masters that are down, or restore the cluster from a backup"
+        )
+    if leader is None:
+        return "no leader: an election is in progress; retry in a second"
+    if leader.restoring:
+        return f"the leader {leader.name} first restores jobs from the metadata database; check that it is up"
+    if leader.disk in ("low", "full"):
+        shortage = disk_shortage(leader)
+        return f"the disk of the leader {leader.name} is {shortage}; free space: it accepts no new work"
+    differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
+    return "; ".join(differs)
+
+
+def _why_not_formed(reachable: Sequence["MasterInfo"], down: Sequence[str]) -> str:
+    forming = [master for master in reachable if master.role == "forming"]
+    if not forming:
+        return ""
+    for master in reachable:
+        if master.role == "leader" and not master.peers:
+            return (
+                f"master {master.name} runs alone, but is among the peers of {forming[0].name}; restart it with the "
+                "same peers, and follow its instructions"
+            )
+    if len(forming) < len(reachable):
+        return ""
+    if down:
+        return f"the cluster has not formed yet, which needs all of its masters once; start {', '.join(down)}"
+    return "the cluster is forming; if that lasts, check in the logs that all masters have the same peers"
+
+
+def alone_warning(addresses: Sequence[str]) -> str:
+    """Return a warning if a cluster with masters at these addresses serves other machines with only one; else ""."""
+    if len(addresses) != 1 or is_local_address(addresses[0]):
+        return ""
+    return (
+        f"master {addresses[0]} is alone, so the cluster is not highly available; for three masters, list all their "
+        "addresses in [raft] peers or --peers on each of them"
+    )
+
+
+def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
+    """Yield what is wrong with the masters although they have a leader."""
+    if (leader := leader_of(masters)) is None:
+        return
+    if alone := alone_warning([one.address for one in masters]):
+        yield alone
+    voters = [one.name for one in masters if can_vote(one)]
+    if len(voters) < len(masters):
+        lacking = [f"master {one.name} is down" for one in masters if not one.reachable]
+        lacking += [f"master {one.name} is catching up and cannot vote" for one in masters if one.learner]
+        forming = [one.name for one in masters if one.role == "forming"]
+        lacking += [f"master {name} waits for masters that have other peers, which its log names" for name in forming]
+        majority = majority_of(masters)
+        needed = f"{majority} of {', '.join(voters)}" if len(voters) > majority else " and ".join(voters)
+        advice = "" if len(voters) > majority else ", so do not stop them"
+        if forming and advice:
+            advice = ", so begin a `tiflow cluster hold` before you restart them with the new peers"
+        yield f"{', '.join(lacking)}; a majority needs {needed}{advice}"
+    for one in masters:
+        if one.disk != "ok" and one is not leader:
+            yield f"the disk of master {one.name} is {disk_shortage(one)}; free space"
+    offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
+    offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
+    for name, offset_ms in offsets.items():
+        if abs(offset_ms) > OFFSET_MS_MAX:
+            yield f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
+
+
+def disk_shortage(master: "MasterInfo") -> str:
+    return f"{master.disk}: {size(master.disk_free_bytes)} free, {size(master.disk_reserve_bytes)} needed"

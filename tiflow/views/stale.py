@@ -1,0 +1,19 @@
+"""Answers from the copy of a follower."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.views.records import ExecutorInfo, JobInfo
+
+
+def without_leader(value: Any) -> Any:
+    """Return a view, or a list of views, with None in the fields that only a leader knows."""
+    match value:
+        case list() | tuple():
+            return [without_leader(one) for one in value]
+        case JobInfo():
+            return replace(value, waiting=None, members=None)
+        case ExecutorInfo():
+            return replace(value, connected=None, unhealthy=None, stuck=None, trouble=None)
+    return value

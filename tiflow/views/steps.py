@@ -1,0 +1,99 @@
+"""The steps of durable jobs as users see them. Their outcomes are pickles, which this module does not load."""
+
+from contextlib import suppress
+from itertools import islice
+
+from msgspec import Struct, json, msgpack
+
+from tiflow.python.encoding import NoJson, decode_plain
+from tiflow.spec.model import MASTER_GROUP, Blob, Millis
+from tiflow.spec.steps import CALL, SIGNAL, Step, StepPage
+
+PREVIEW_CHARS = 200
+PREVIEWED_BYTES_MAX = 4 << 10
+_CONSTANTS = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}  #: by opcode of pickle
+_LITERALS = ("BININT", "BININT1", "BININT2", "LONG1", "BINFLOAT", "SHORT_BINUNICODE", "BINUNICODE")
+_FRAMING = ("PROTO", "FRAME", "MEMOIZE")
+_decode_success = msgpack.Decoder(tuple[bool, bytes]).decode
+
+
+class StepInfo(Struct, frozen=True):
+    """A step of a durable job. A call that runs in the process of the job is recorded when it has ended."""
+
+    number: int  #: counts from 1, in the order in which the function has begun the steps
+    kind: str  #: call, job, sleep, signal, or end for the outcome of the function itself
+    name: str  #: of the task, the job or the signal; "" for other steps
+    state: str  #: waiting, running, succeeded, failed, timed-out or canceled
+    line: str  #: FILE:LINE at which the function has begun it
+    began_at_ms: Millis  #: when it was recorded
+    ended_at_ms: Millis | None = None  #: its end; None before that
+    due_at_ms: Millis | None = None  #: end of the sleep, or timeout of the signal, while the job waits for it
+    attempt: int = 0  #: the latest or next attempt of a call; 0 for other steps
+    group: str = ""  #: with `index`: the task that has the output of a call; "" for other steps
+    index: int = 0  #: see `group`
+    child: str = ""  #: id of the job that it has started; "" if none
+    #: its value as shortened JSON. "" for large values, for results of calls other than None, numbers and strings,
+    #: and for signals if the caller is only a viewer
+    preview: str = ""
+    size_bytes: int = 0  #: size of the recorded value or exception
+    error: str = ""  #: why it has failed; "" if it has not
+
+
+class JobSteps(Struct, frozen=True):
+    """A page of the steps of a durable job."""
+
+    steps: tuple[StepInfo, ...]  #: by number
+    total: int  #: all steps of the job
+    next: int  #: `start` of the next page; 0 on the last page
+    signals: dict[str, int]  #: by name, the signals that have arrived and that the job has not taken yet
+
+
+def job_steps(page: StepPage) -> JobSteps:
+    return JobSteps(tuple(_step_info(step, page) for step in page.steps), page.total, page.next, page.signals)
+
+
+def _step_info(step: Step, page: StepPage) -> StepInfo:
+    spec, outcome = step.spec, step.outcome
+    data, error = (outcome.data, outcome.error) if outcome else (b"", "")
+    if outcome is None:
+        state, attempt = page.states[spec.number]
+    else:
+        state, attempt = "succeeded" if not error else "timed-out" if spec.kind == SIGNAL else "failed", step.attempt
+    return StepInfo(
+        number=spec.number,
+        kind=spec.kind,
+        name=spec.name,
+        state=state,
+        line=spec.line,
+        began_at_ms=step.began_at_ms,
+        ended_at_ms=step.ended_at_ms or None,
+        due_at_ms=step.due_at_ms if state == "waiting" else None,
+        attempt=attempt if spec.kind == CALL else 0,
+        group=(step.group or MASTER_GROUP) if spec.kind == CALL else "",
+        index=step.index,
+        child=step.child_id,
+        preview="" if error or isinstance(data, Blob) else preview(data, spec.kind),
+        size_bytes=data.size_bytes if isinstance(data, Blob) else len(data),
+        error=error if state == "failed" else "",
+    )
+
+
+def preview(data: bytes, kind: str) -> str:
+    """Return `StepInfo.preview`. Jobs and clients can record any bytes."""
+    if len(data) <= PREVIEWED_BYTES_MAX:
+        with suppress(NoJson, ValueError, TypeError, OverflowError, RecursionError):
+            value = decode_plain(data) if kind == SIGNAL else _scalar(_decode_success(data)[1])
+            text = repr(value) if isinstance(value, float) else json.encode(value).decode()  # JSON lacks NaN
+            return text if len(text) <= PREVIEW_CHARS else f"{text[: PREVIEW_CHARS - 1]}…"
+    return ""
+
+
+def _scalar(pickled: bytes) -> object:
+    """Return the value of a pickle that consists of one literal. Raises ValueError for all others."""
+    from pickletools import genops  # it only parses; most commands do not need it
+
+    codes = [(code.name, value) for code, value, _ in islice(genops(pickled), 5) if code.name not in _FRAMING]
+    match codes:
+        case [(name, value), ("STOP", _)] if name in _CONSTANTS or name in _LITERALS:
+            return _CONSTANTS.get(name, value)
+    raise ValueError("it is not a scalar")

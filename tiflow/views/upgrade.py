@@ -1,0 +1,32 @@
+"""The state of an upgrade, computed from what the masters report."""
+
+from collections.abc import Sequence
+
+from tiflow.errors import FailedPrecondition
+from tiflow.views.records import MasterInfo, UpgradeInfo
+
+
+def pending_upgrade(format: int, masters: Sequence[MasterInfo]) -> UpgradeInfo | None:
+    """Return the upgrade of a cluster that uses `format`, or None if no master supports a newer one."""
+    newest = max(master.format for master in masters)
+    if newest <= format:
+        return None
+    old = tuple(master.address for master in masters if master.reachable and master.format < newest)
+    down = tuple(master.address for master in masters if not master.reachable)
+    waits_ms = [master.finalize_in_ms for master in masters if master.finalize_in_ms is not None]
+    is_automatic = not old and len(waits_ms) == len(masters)
+    return UpgradeInfo(newest, old, down, max(waits_ms) if is_automatic else None)
+
+
+def obstacles(upgrade: UpgradeInfo) -> str:
+    """Return which masters prevent the finalization, or ""."""
+    old = [f"master {address} runs an older release" for address in upgrade.old]
+    return ", ".join(old + [f"master {address} is unreachable" for address in upgrade.down])
+
+
+def check_ready(upgrade: UpgradeInfo) -> None:
+    """Raise FailedPrecondition unless all masters run the new release."""
+    if found := obstacles(upgrade):
+        raise FailedPrecondition(
+            f"the upgrade cannot be finalized: {found}; start all masters with the new release, then try again"
+        )
