@@ -99,7 +99,7 @@ def check_result(
         f"the counts of all {len(expected):,} words are right": merged == expected,
         f"the log contains the end of each of the {total:,} tasks": set(finishes) == set(range(total)),
         "each task finished exactly once": all(count == 1 for count in finishes.values()),
-        "the job is Finished": client.get(job_id).state == "Finished",
+        "the job is succeeded": client.get(job_id).state == "succeeded",
     }
     console.print(frequency_table(merged))
     for text, holds in checks.items():

@@ -4,7 +4,7 @@
 
 The workers of a job count the changes of keys in a source, which this program serves and executors must be able to
 reach. In some jobs, errors are injected into the workers. A job passes if the counts of all its workers are exact
-within the time limit `--within`, and if it ends as Finished with the right results. If a job does not pass, the exit
+within the time limit `--within`, and if it ends as succeeded with the right results. If a job does not pass, the exit
 code is 1, and the job is not deleted, so that it can be examined.
 """
 
@@ -206,8 +206,8 @@ class Chaos:
             info = self._get(id)
             self._lagging(info, keys)
             if info.ended:
-                if info.state != "Finished":
-                    raise Violation(self._with_details(info, f"state is {info.state}, not Finished"))
+                if info.state != "succeeded":
+                    raise Violation(self._with_details(info, f"state is {info.state}, not succeeded"))
                 return info
             if time.monotonic() >= deadline:
                 raise Violation(

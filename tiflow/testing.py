@@ -80,7 +80,7 @@ class Job:
     Selectors, resources and placement policies are ignored.
 
     Attributes:
-        state: Running, Pausing, Paused, Canceling, Finished, Failed or Canceled.
+        state: running, pausing, paused, canceling, succeeded, failed or canceled.
         error: Why the job failed.
         checkpoints: Saved values by key. The test may change them.
         executors: Names of the available executors. A member is placed on the one with the fewest members.
@@ -125,7 +125,7 @@ class Job:
         self._background: set[asyncio.Task[None]] = set()
         self._paused = self._closing = False
         self._changed = asyncio.Condition()
-        self.state = "Running"
+        self.state = "running"
         spec = GroupSpec(MASTER_GROUP, Framework("test"), retry=retry.with_defaults(MEMBER_RETRY))
         self._tasks[MASTER] = _Task(MASTER, "", spec, msgpack.encode(dict(config or {})))
 
@@ -208,8 +208,8 @@ class Job:
             raise AssertionError(f"condition not met within {within_s:g} s\n" + "\n".join(self.log)) from None
 
     async def ended(self, within_s: float = WITHIN_S) -> str:
-        """Wait for the end of the job and return its state: Finished, Failed or Canceled."""
-        await self.until(lambda: self.state in ("Finished", "Failed", "Canceled"), within_s)
+        """Wait for the end of the job and return its state: succeeded, failed or canceled."""
+        await self.until(lambda: self.state in ("succeeded", "failed", "canceled"), within_s)
         return self.state
 
     async def result(self, within_s: float = WITHIN_S) -> Any:
@@ -219,7 +219,7 @@ class Job:
             AssertionError: The job failed, was canceled or did not end in time. The message contains the log.
         """
         state = await self.ended(within_s)
-        assert state == "Finished", f"{state}: {self.error}\n" + "\n".join(self.log)
+        assert state == "succeeded", f"{state}: {self.error}\n" + "\n".join(self.log)
         return msgpack.decode(self._tasks[MASTER].result)
 
     async def request(self, method: str, path: str, to: str = MASTER, body: bytes = b"", query: str = "") -> Response:
@@ -254,19 +254,19 @@ class Job:
 
     def pause(self) -> None:
         """Pause the job: all members are stopped."""
-        self._paused, self.state = True, "Pausing"
+        self._paused, self.state = True, "pausing"
         for task in self._tasks.values():
             self._stop_task(task, PAUSED)
         self._update_job()
 
     def resume(self) -> None:
         """Resume a paused job: all members start a new attempt."""
-        self._paused, self.state = False, "Running"
+        self._paused, self.state = False, "running"
         self._place_all()
 
     def cancel(self) -> None:
         """Cancel the job: all members are stopped for good."""
-        self._end_job("Canceled")
+        self._end_job("canceled")
 
     async def update(self, config: Mapping[str, Any]) -> None:
         """Replace the config, like `tiflow job update`. Raises InvalidArgument if the job master refuses it."""
@@ -276,7 +276,7 @@ class Job:
             if answer.status != 200:
                 raise InvalidArgument(f"config: {answer.body.decode()}")
         master.config = data
-        for task in list(self._tasks.values()) if self.state in ("Paused", "Failed", "Canceled") else ():
+        for task in list(self._tasks.values()) if self.state in ("paused", "failed", "canceled") else ():
             if task.kind and task.state != "succeeded":
                 task.state = "canceled"
                 self._remove(task)
@@ -284,11 +284,11 @@ class Job:
 
     def restart(self) -> None:
         """Restart all members, like `tiflow job restart`. A job that has failed or was canceled continues."""
-        if self.state not in ("Failed", "Canceled"):
+        if self.state not in ("failed", "canceled"):
             for task in self._tasks.values():
                 self._stop_task(task, RESTARTED)
             return
-        self.state, self._final_state, self.error = "Running", "", ""
+        self.state, self._final_state, self.error = "running", "", ""
         for task in self._tasks.values():
             if task.state != "succeeded" and (task.digest or not task.kind):
                 task.failures = 0
@@ -389,7 +389,7 @@ class Job:
             return
         if state == "failed":
             self.error = f"its job master failed: {task.error}"
-        self._end_job({"succeeded": "Finished", "failed": "Failed"}.get(state, "Canceled"))
+        self._end_job({"succeeded": "succeeded", "failed": "failed"}.get(state, "canceled"))
 
     @property
     def _closed(self) -> bool:
@@ -401,7 +401,7 @@ class Job:
         if self._final_state:
             return
         self._final_state = state
-        self.state = "Canceling" if state == "Canceled" else self.state
+        self.state = "canceling" if state == "canceled" else self.state
         for task in self._tasks.values():
             if task.state == "waiting":
                 task.state = "canceled"
@@ -414,7 +414,7 @@ class Job:
         if self._final_state and not runs:
             self.state = self._final_state
         elif self._paused and not runs:
-            self.state = "Paused"
+            self.state = "paused"
         for task in self._tasks.values():
             self._notify_master(task)
 

@@ -24,7 +24,7 @@ from tests.support.cluster import Cluster, eventually
 
 SIZES = ("1000x1", "10000x10", "100000x100", "1000000x10", "1000000x1000")
 SUBMITTERS, LISTERS, IDLE_S = 20, 20, 10
-STATES = ("", "Finished", "Failed", "Canceled", "Running")
+STATES = ("", "succeeded", "failed", "canceled", "running")
 #: heading, the value above which the run fails, explanation
 COLUMNS = (
     ("jobs", None, "that have ended before the run"),
@@ -100,7 +100,7 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
         counts: list[int] = []
         busy = cpu_percent(pid, lambda: counts.extend(load(client, pages, options)))
         lags_ms = [lag_s * 1_000 for lag_s in lag.read(lags)]
-        eventually(lambda: client.cluster_status().jobs.keys() <= {"Finished", "Failed"}, within_s=60)
+        eventually(lambda: client.cluster_status().jobs.keys() <= {"succeeded", "failed"}, within_s=60)
         assert sum(client.cluster_status().jobs.values()) == jobs + counts[0], "jobs were lost or doubled"
         place_ms = p99([job.started_at_ms - job.submitted_at_ms for job in client.list(limit=min(counts[0], 1_000))])
         elections = max(master.term for master in cluster.status().values()) - term

@@ -71,7 +71,7 @@ def write(directories: dict[str, Path], jobs: int) -> None:
         client = f"{number:032}"
         state.submissions[client] = Submission(client, 1, job_id(number), FIRST_UID + number, 1)
     failed = len(range(0, archived, FAILED_EVERY))
-    state.archived_jobs.counts = {"Failed": failed, "Finished": archived - failed} if archived else {}
+    state.archived_jobs.counts = {"failed": failed, "succeeded": archived - failed} if archived else {}
     state.archived_jobs.lacks_ids = archived > state.limits.archived_ids_max
     for number in range(archived, jobs):
         recorder.run(number)

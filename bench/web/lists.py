@@ -5,7 +5,7 @@ from bench.scale import history
 from tests.support.cluster import Cluster
 
 REQUESTS = 40
-GOALS_MS = {"/api/v1/jobs": 10, "/api/v1/jobs?state=Failed": 25, "/api/v1/jobs?q=nothing": 25, "/metrics": 5}
+GOALS_MS = {"/api/v1/jobs": 10, "/api/v1/jobs?state=failed": 25, "/api/v1/jobs?q=nothing": 25, "/metrics": 5}
 
 
 def measure() -> list[tuple[str, float, float]]:

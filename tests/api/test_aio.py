@@ -56,7 +56,7 @@ async def test_the_same_scenario_runs_with_both_clients(cluster: Cluster, module
     sizes = [100_000, *[1, 2] * 1_000]
     job = await get(client.run_python("builtins:bytes", sizes))
     assert [len(result.value) for result in await get(job.results())] == sizes
-    assert (await get(job.wait(timeout_s=0))).state == "Finished"
+    assert (await get(job.wait(timeout_s=0))).state == "succeeded"
     assert (job.client, {job}) == (client, {await get(client.job(job.id))})
 
     job = await get(client.run_command(["sh", "-c", "echo no; exit 3"], retry=ONCE))
@@ -73,7 +73,7 @@ async def test_the_same_scenario_runs_with_both_clients(cluster: Cluster, module
     await get(client.schedules.create("yearly", await get(client.spec(job.id)), "0 0 1 1 *", paused=True))
     for each in (job, await get(client.schedules.trigger("yearly"))):
         await get(each.cancel())
-        assert (await get(client.watch(each.id)))[-1].state == "Canceled"
+        assert (await get(client.watch(each.id)))[-1].state == "canceled"
         await get(each.delete())
     await get(client.schedules.delete("yearly"))
     await get(client.close())
@@ -126,7 +126,7 @@ async def test_a_terminal_shows_a_bar_on_request(
     client = module.Client(cluster.master_addrs)
     job = await get(client.run_command(["true"], count=3))
     for options in ({"progress": True}, {"progress": True, "timeout_s": 600}, {}):
-        assert (await get(job.wait(**options))).state == "Finished"
+        assert (await get(job.wait(**options))).state == "succeeded"
         assert any(line.startswith("3/3") and "3 ok" in line for line in shown) == bool(options)
         shown.clear()
     await get(client.close())
@@ -171,7 +171,7 @@ async def test_a_thousand_waits_do_not_hold_up_other_calls(client: tiflow.aio.Cl
     waits = asyncio.gather(*(job.wait(timeout_s=600) for _ in range(1_000)))
     await until(lambda: calls() >= 1_000)
     await job.cancel()
-    assert {info.state for info in await waits} == {"Canceled"}
+    assert {info.state for info in await waits} == {"canceled"}
 
 
 def test_grpc_still_has_the_private_condition_whose_polling_is_stopped(cluster: Cluster):
@@ -199,7 +199,7 @@ async def test_cancel_break_and_close_end_the_call_but_not_the_job(client: tiflo
     with pytest.raises(tiflow.OutcomeUnknown, match="closed"):
         await last
     await until(lambda: calls() == 0)
-    assert (await job.info()).state == "Running"
+    assert (await job.info()).state == "running"
     await job.cancel()
 
 

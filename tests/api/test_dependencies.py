@@ -22,7 +22,7 @@ def test_the_example_computes_a_sum_and_cleans_up(cluster: Cluster):
     ran = cluster.cli("job", "run", str(REPOSITORY / "examples" / "dag.toml"), "--id", "sums", "--json", check=True)
 
     info = json.loads(ran.stdout)
-    assert (info["state"], [group["succeeded"] for group in info["groups"]]) == ("Finished", [3, 3, 1, 1])
+    assert (info["state"], [group["succeeded"] for group in info["groups"]]) == ("succeeded", [3, 3, 1, 1])
     assert cluster.cli("job", "logs", "sums", "--group", "add", check=True).stdout == "60 lines\n"
     assert not Path("/tmp/tiflow-dag-sums").exists()
 
@@ -45,7 +45,7 @@ def test_a_group_without_tasks_does_not_block_the_groups_after_it(cluster: Clust
 
     assert ran.returncode == 0, ran.stderr
     assert f"group convert has no tasks: no file matches {tmp_path}/*.csv\n" in ran.stderr
-    assert (nothing.info().state, list(nothing.results())) == ("Finished", [])
+    assert (nothing.info().state, list(nothing.results())) == ("succeeded", [])
     assert "it had no tasks" in cluster.cli("job", "wait", nothing.id, check=True).stdout
 
 
@@ -72,7 +72,7 @@ def test_waiting_and_skipped_tasks_are_shown_with_the_reason(cluster: Cluster, t
     gate.touch()
 
     info = job.wait(timeout_s=20)
-    assert (info.state, info.failed, info.skipped, info.succeeded) == ("Failed", 1, 2, 1)
+    assert (info.state, info.failed, info.skipped, info.succeeded) == ("failed", 1, 2, 1)
     assert [result.state for result in job.results(outcomes=True)] == ["failed", "skipped", "skipped", "succeeded"]
     output = cluster.cli("job", "tasks", job.id, "--group", "second", check=True).stdout
     assert output.count("skipped, because not all tasks of first succeeded") == 2

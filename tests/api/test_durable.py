@@ -209,7 +209,7 @@ def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Clie
     eventually(lambda: names(log), within_s=30)
     job.cancel()
 
-    assert [client.wait(id, timeout_s=LONG_S).state for id in (job.id, "canceled-child")] == ["Canceled"] * 2
+    assert [client.wait(id, timeout_s=LONG_S).state for id in (job.id, "canceled-child")] == ["canceled"] * 2
     assert names(log) == ["before"]
 
 
@@ -311,7 +311,7 @@ def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tifl
         return [same(one.result()) for one in tiflow.as_completed([first, last], timeout=30)]
 
     job = run.options(on_failure=alarm).submit(collect)
-    assert job.wait().state == "Failed"
+    assert job.wait().state == "failed"
     assert client.result(job.info().follow_up.id) == "LookupError: down"
     began_at_ms = job.steps().steps[2].began_at_ms
     (tmp_path / "gate").touch()
@@ -368,10 +368,10 @@ def test_a_retry_after_a_refund_repeats_no_failure_that_the_job_has_not_seen(log
             tiflow.task(lambda: (tmp_path / "refunded").touch())()
 
     job = run.submit(order)
-    assert job.wait().state == "Failed"
+    assert job.wait().state == "failed"
     job.retry()
 
-    assert job.wait().state == "Failed"
+    assert job.wait().state == "failed"
     assert names(log) == ["charge"]
 
 

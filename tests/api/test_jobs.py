@@ -23,7 +23,7 @@ def test_results_come_back_in_the_order_of_the_items(cluster: Cluster):
     job = cluster.client().run_python("marks:echo", items, path=WORK)
 
     assert [result.value for result in job.results()] == items
-    assert job.info().state == "Finished"
+    assert job.info().state == "succeeded"
 
 
 def test_each_of_ten_thousand_tasks_finishes_once(cluster: Cluster):
@@ -67,7 +67,7 @@ def test_a_command_runs_once_per_index_and_its_output_can_be_read(cluster: Clust
         ["sh", "-c", "echo task {index}; echo $WHO > {index}"], count=3, cwd=str(tmp_path), env={"WHO": "w{index}"}
     )
 
-    assert job.wait(timeout_s=20).state == "Finished"
+    assert job.wait(timeout_s=20).state == "succeeded"
     assert [(tmp_path / str(index)).read_text() for index in range(3)] == ["w0\n", "w1\n", "w2\n"]
     assert b"".join(chunk.data for chunk in client.logs(job.id, 2)) == b"task 2\n"
 
@@ -153,7 +153,7 @@ def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cl
     result = next(never.results(outcomes=True))
     assert (result.attempt, result.state) == (3, "failed")
     assert "ValueError: no luck with x" in result.error
-    assert never.info().state == "Failed"
+    assert never.info().state == "failed"
     assert "no luck" in never.info().error
 
 
@@ -191,8 +191,8 @@ def test_a_task_that_times_out_fails(cluster: Cluster):
     python = client.run_python("marks:slow", [600], path=WORK, timeout_s=0.3, retry=ONCE)
     command = client.run_command(["sleep", "600"], timeout_s=0.3, retry=ONCE)
 
-    assert python.wait(timeout_s=60).state == "Failed"
-    assert command.wait(timeout_s=60).state == "Failed"
+    assert python.wait(timeout_s=60).state == "failed"
+    assert command.wait(timeout_s=60).state == "failed"
     assert "timed out" in python.info().error
 
 
@@ -208,7 +208,7 @@ def test_a_job_that_is_canceled_does_not_wait_for_its_tasks_to_finish(cluster: C
     job.cancel()
     state = job.wait(timeout_s=60).state
 
-    assert state == "Canceled"
+    assert state == "canceled"
     assert client.spec(job.id).groups[0].grace_ms == 5_000, "the default"
 
 
@@ -226,7 +226,7 @@ def test_a_job_id_is_in_use_until_the_job_is_deleted(cluster: Cluster, tmp_path:
     client.delete("taken")
     with pytest.raises(NotFound):
         client.get("taken")
-    assert client.run_command(["true"], id="taken").wait(timeout_s=60).state == "Finished"
+    assert client.run_command(["true"], id="taken").wait(timeout_s=60).state == "succeeded"
 
 
 def test_every_master_answers_requests_for_the_leader(cluster: Cluster):
@@ -235,7 +235,7 @@ def test_every_master_answers_requests_for_the_leader(cluster: Cluster):
 
     for name in cluster.masters:
         listed = cluster.cli("--master-addrs", cluster.addresses[name], "job", "get", job.id, "--json", check=True)
-        assert json.loads(listed.stdout)["state"] == "Finished"
+        assert json.loads(listed.stdout)["state"] == "succeeded"
 
 
 def test_a_job_file_is_run_and_followed_to_its_end(cluster: Cluster, tmp_path: Path):
@@ -270,7 +270,7 @@ WITH_JOB_MASTERS = [path for path in EXAMPLES if "[config]" in path.read_text()]
 def test_every_example_runs(cluster: Cluster, example: str):
     done = cluster.cli("job", "run", str(REPOSITORY / "examples" / example), "--json", "--on-failure", "")
 
-    assert json.loads(done.stdout)["state"] == ("Failed" if example == "nightly.toml" else "Finished"), done.stderr
+    assert json.loads(done.stdout)["state"] == ("failed" if example == "nightly.toml" else "succeeded"), done.stderr
 
 
 @pytest.mark.tier(2)

@@ -17,16 +17,16 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
     eventually(lambda: [task.state for task in job.tasks()].count("running") == 2)
 
     assert "pausable is Paus" in cluster.cli("job", "pause", "pausable", check=True).stdout
-    assert job.pause().state in ("Pausing", "Paused")
+    assert job.pause().state in ("pausing", "paused")
     gate.touch()
-    eventually(lambda: job.info().state == "Paused")
+    eventually(lambda: job.info().state == "paused")
     paused = job.info()
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished", "other jobs continue"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded", "other jobs continue"
 
     assert job.info().succeeded == paused.succeeded < 12
     assert paused.waiting == (f"main: {12 - paused.succeeded} of 12 tasks wait: the job is paused",)
     shown = cluster.cli("job", "resume", "pausable", "--json", check=True)
-    assert json.loads(shown.stdout)["state"] == "Running"
+    assert json.loads(shown.stdout)["state"] == "running"
     assert job.wait(timeout_s=20).succeeded == 12
 
 
@@ -39,7 +39,7 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
     retried = cluster.cli("job", "retry", job.id, "--wait")
 
     assert (retried.returncode, retried.stderr) == (0, "")
-    assert "is Finished: 5 of 5 tasks succeeded" in retried.stdout
+    assert "is succeeded: 5 of 5 tasks succeeded" in retried.stdout
     assert sorted((tmp_path / "ran").read_text().split()) == ["0", "1", "2", "3", "3", "4"]
     assert [result.ok for result in job.results()] == [True] * 5
     assert next(event.by for event in cluster.client().events(job.id) if event.kind == "retried") == "ada"
@@ -52,14 +52,14 @@ def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cl
     slow = RetryPolicy(backoff_s=60)
     paused = client.run_python("marks:slow", [0.2] * 5_000, path=WORK, id="paused")
     paused.pause()
-    eventually(lambda: paused.info().state == "Paused")
+    eventually(lambda: paused.info().state == "paused")
     backing_off = client.run_python("marks:fail", ["x"], path=WORK, retry=slow)
     eventually(lambda: "the next retry is due" in "".join(backing_off.info().waiting))
 
     for job in (paused, backing_off):
-        assert job.cancel().state == "Canceled"
+        assert job.cancel().state == "canceled"
     client.delete("paused")
-    assert client.run_command(["true"], id="paused").wait(timeout_s=60).state == "Finished"
+    assert client.run_command(["true"], id="paused").wait(timeout_s=60).state == "succeeded"
 
 
 def test_final_errors_are_not_retried(cluster: Cluster):
@@ -79,7 +79,7 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
 
     info = job.wait(timeout_s=60)
 
-    assert (info.state, info.failed, info.canceled) == ("Failed", 1, 99)
+    assert (info.state, info.failed, info.canceled) == ("failed", 1, 99)
     assert info.error == "1 task failed (max-failures = 1): exit code 1"
 
 
@@ -99,7 +99,7 @@ def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
 
     assert ran.returncode == 1
     shown = cluster.cli("job", "get", "late", check=True).stdout
-    assert "Failed" in shown
+    assert "failed" in shown
     assert "timed out after 1500 ms (job-timeout)" in shown
     queued = cluster.client().run_command(["true"], id="queued", queue_timeout_s=60)
-    assert queued.wait(timeout_s=60).state == "Finished"
+    assert queued.wait(timeout_s=60).state == "succeeded"

@@ -184,7 +184,7 @@ def test_a_worker_process_that_dies_fails_its_call_and_not_the_pool(client: tifl
             pool.submit(pooled.die).result(LONG_S)
         assert pool.submit(square, 3).result(LONG_S) == 9
         job = pool.id
-    assert client.get(job).state == "Failed", "the job is kept, so that the failure can be examined"
+    assert client.get(job).state == "failed", "the job is kept, so that the failure can be examined"
     client.delete(job)
 
 
@@ -218,7 +218,7 @@ def test_an_initializer_that_fails_breaks_the_pool(client: tiflow.Client):
                 call.result(LONG_S)
         with pytest.raises(BrokenPool):
             pool.submit(square, 2)
-    assert client.wait(pool.id, timeout_s=LONG_S).state == "Canceled"
+    assert client.wait(pool.id, timeout_s=LONG_S).state == "canceled"
 
 
 # Mapping.
@@ -367,7 +367,7 @@ def test_a_pool_refuses_calls_after_its_shutdown(client: tiflow.Client):
 
 def test_a_pool_that_was_never_used_leaves_no_job(client: tiflow.Client):
     with client.executor(id="unused") as pool:
-        assert client.get(pool.id).state == "Created"
+        assert client.get(pool.id).state == "waiting"
         with pytest.raises(AlreadyExists):
             client.executor(id="unused")
 
@@ -549,7 +549,7 @@ def test_one_interrupt_ends_a_script_and_its_calls(cluster, client, popen, tmp_p
 
     assert errors.rstrip().endswith("KeyboardInterrupt")
     assert script.returncode == -signal.SIGINT
-    assert client.wait(id, timeout_s=LONG_S).state == "Canceled"
+    assert client.wait(id, timeout_s=LONG_S).state == "canceled"
     assert notes(tmp_path / "notes") == ["a", "a-stopped"]
 
 

@@ -55,7 +55,7 @@ def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Clu
 
     one = client.submit(JobSpec("one", (GroupSpec("main", Command(("true",))),)))
 
-    assert one.wait(timeout_s=60).state == "Finished"
+    assert one.wait(timeout_s=60).state == "succeeded"
     assert not many.info().ended
     many.cancel()
     eventually(lambda: many.info().ended, within_s=30)

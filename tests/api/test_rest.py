@@ -31,7 +31,7 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
 
     ended = http("GET", f"{path}?wait=30s&include_config=true")
 
-    assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "Failed", "JOB_FAILED")
+    assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "failed", "JOB_FAILED")
     assert ended["spec"]["groups"][0]["work"]["env"] == {"A": "******"}
     assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyzxyz")
     assert http.all(f"{path}/tasks?group=a&start=1", "tasks", "item") == list("yz")
@@ -49,12 +49,12 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
         http("POST", "jobs", WAITS | {"id": f"p{number}"})
         http("POST", f"jobs/p{number}/{action}")
 
-    for query, numbers in {"project=default": "543210", "state=Paused&state=Canceled": "54310", "q=p2": "2"}.items():
+    for query, numbers in {"project=default": "543210", "state=paused&state=canceled": "54310", "q=p2": "2"}.items():
         for size in (1, 2, 5_000):
             ids = http.all(f"jobs?{query}&page_size={size}", "jobs", "id")
             assert "".join(id[1] for id in ids if id[0] == "p") == numbers
-    first = http("GET", "jobs?state=Paused&page_size=1")
-    assert first["total"] == len(http.all("jobs?state=Paused", "jobs", "id")) >= 3
+    first = http("GET", "jobs?state=paused&page_size=1")
+    assert first["total"] == len(http.all("jobs?state=paused", "jobs", "id")) >= 3
     assert http.send("GET", f"jobs?page_token={first['next_page_token']}")[0] == 400
 
 
@@ -62,7 +62,7 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     items = [-1 if index in (4_095, 4_096, 9_000) else 1 for index in range(9_001)]
     http("POST", "jobs", {"id": "rare", "function": "math:sqrt", "items": items, "attempts": 1})
     http("POST", "jobs/rare/clone", {"new_id": "again"})
-    assert [http("GET", f"jobs/{id}?wait=30s")["state"] for id in ("rare", "again")] == ["Failed"] * 2
+    assert [http("GET", f"jobs/{id}?wait=30s")["state"] for id in ("rare", "again")] == ["failed"] * 2
 
     page = http("GET", "jobs/again/tasks?state=failed&state=waiting")
 
@@ -112,7 +112,7 @@ def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
     assert http.send("POST", "jobs?dry_run=true", job | {"id": "bulk"})[0] == 409
     assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["bulk", "other"]
     assert [http.send("POST", "jobs/bulk", bulk | more)[0] for more in ({}, {"expect": 1})] == [400, 409]
-    assert http("GET", "jobs/bulk")["state"] == "Created"
+    assert http("GET", "jobs/bulk")["state"] == "waiting"
 
     assert http("POST", "jobs/bulk", bulk | {"expect": 2})["errors"] == {}
 
@@ -127,7 +127,7 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
 
     job = http("GET", "jobs/engine?include_config=true")
 
-    assert job.items() >= {"type": "FakeJob", "state": "Created", "error": None, "selectors": selectors}.items()
+    assert job.items() >= {"type": "FakeJob", "state": "waiting", "error": None, "selectors": selectors}.items()
     assert json.loads(b64decode(job["config"])) == {"source-url": "http://******@host/", "password": "******"}
     assert http.all("jobs?type=FakeJob", "jobs", "id") == ["engine"]
     assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
@@ -149,8 +149,8 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
 
     id = http("POST", f"jobs?{tenant}", body, content_type=content_type)["id"]
 
-    eventually(lambda: http("GET", f"jobs/{id}?{tenant}")["state"] == "Finished", within_s=60)
-    query = f"{tenant}&type=FakeJob&state=Finished&page_size=10&page_token="
+    eventually(lambda: http("GET", f"jobs/{id}?{tenant}")["state"] == "succeeded", within_s=60)
+    query = f"{tenant}&type=FakeJob&state=succeeded&page_size=10&page_token="
     (without,) = http("GET", f"jobs?{query}")["jobs"]
     (listed,) = http("GET", f"jobs?{query}&include_config=true")["jobs"]
     assert without["config"] == ""
@@ -171,9 +171,9 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
-        ("GET", "jobs/j/tasks?state=Failed", None, 400, "'Failed': must be one of waiting, placed"),
-        ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of Created"),
-        ("GET", "jobs?stat=Failed", None, 400, "did you mean state?"),
+        ("GET", "jobs/j/tasks?state=failed", None, 400, "'failed': must be one of waiting, placed"),
+        ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of waiting"),
+        ("GET", "jobs?stat=failed", None, 400, "did you mean state?"),
         ("GET", "jobs/j/cancel", None, 405, "use POST"),
         ("GET", "nothing", None, 404, "/openapi.json"),
     ],

@@ -42,7 +42,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     cluster.cli("schedule", "delete", "nightly", check=True)
     gone = cluster.cli("schedule", "get", "nightly")
     assert (gone.returncode, "schedule tenant:nightly not found" in gone.stderr) == (3, True)
-    assert cluster.client().get(run).state == "Finished", "its jobs are kept"
+    assert cluster.client().get(run).state == "succeeded", "its jobs are kept"
 
 
 def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp_path: Path):
@@ -95,7 +95,7 @@ def test_schedules_in_the_python_client(cluster: Cluster):
     with pytest.raises(AlreadyExists):
         schedules.create("sdk", TRUE, "* * * * *")
     handle = schedules.trigger("sdk")
-    assert handle.wait(timeout_s=20).state == "Finished"
+    assert handle.wait(timeout_s=20).state == "succeeded"
     assert next(client.events(handle.id)).by == "schedule tenant:sdk, by ada"
     assert [one.name for one in schedules.list()].count("sdk") == 1
     resumed = schedules.resume("sdk")
@@ -119,7 +119,7 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
     cluster.cli("schedule", "create", "deploy", *words, check=True)
 
     assert eventually(lambda: schedules.get("deploy").note) == f"skipped: tenant:{run.id} has not ended"
-    assert "Created  " in cluster.cli("schedule", "list", check=True).stdout
+    assert "waiting  " in cluster.cli("schedule", "list", check=True).stdout
     with pytest.raises(InvalidArgument, match="must be tenant, as before"):
         schedules.update("deploy", spec=replace(spec, project="other"))
     schedules.delete("deploy")

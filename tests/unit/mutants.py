@@ -433,7 +433,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/members.py", "and row.group == MASTER_GROUP)", ")"),
     ("apply/settle.py", "        job = end_with_master(draft, job)\n", "        end_with_master(draft, job)\n"),
     ("state/model.py", " or bool(self.failure) or self.done", " or bool(self.failure)"),
-    ("state/model.py", "return JobState.RUNNING if sums.running else JobState.FINISHED", "return JobState.FINISHED"),
+    (
+        "state/model.py",
+        "return JobState.RUNNING if sums.running else JobState.SUCCEEDED",
+        "return JobState.SUCCEEDED",
+    ),
     ("apply/jobs.py", "    if job.spec.framework:\n", "    if False:\n"),
     ("apply/pools.py", "    if job.spec.framework:\n", "    if False:\n"),
     ("apply/admission.py", "if isinstance(command.group.work, Framework):", "if False:"),

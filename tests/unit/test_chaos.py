@@ -25,7 +25,7 @@ class Cluster:
         self.unavailable = False
         self.change_status: Callable[[dict[str, Any]], Any] = lambda status: None
         self.change_results: Callable[[dict[tuple[str, int], Any]], Any] = lambda results: None
-        self.state = "Finished"  #: state of jobs that have reached their targets
+        self.state = "succeeded"  #: state of jobs that have reached their targets
 
     def run_job(self, type: str, config: dict[str, Any], *, id: str) -> None:
         self._respond()
@@ -46,7 +46,7 @@ class Cluster:
                 )
             )
         done = all(one["count"] >= self.jobs[id]["target-count"] for one in self._statuses(id))
-        state = self.state if done else "Running"
+        state = self.state if done else "running"
         return SimpleNamespace(id=id, state=state, ended=done, error="", members=members)
 
     def results(self, id: str, *, rerun_lost: bool) -> Any:
@@ -161,9 +161,9 @@ def test_wrong_results_are_detected(cluster: Cluster, change: Callable[[dict[tup
 
 
 def test_a_failed_job_is_detected(cluster: Cluster):
-    cluster.state = "Failed"
+    cluster.state = "failed"
 
-    with pytest.raises(Violation, match="state is Failed, not Finished"):
+    with pytest.raises(Violation, match="state is failed, not succeeded"):
         check_job(cluster)
 
 

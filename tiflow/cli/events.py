@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _LEVELS = {
     **dict.fromkeys(("failed", "lost", "blocked", "disconnected"), "critical"),
     **dict.fromkeys(("failing", "failures", "warning", "rerun", "reset"), "warning"),
-    **dict.fromkeys(("finished", "joined", "elected", "connected"), "ok"),
+    **dict.fromkeys(("succeeded", "joined", "elected", "connected"), "ok"),
 }
 
 

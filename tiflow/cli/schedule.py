@@ -192,7 +192,7 @@ def _show_runs(info: "ScheduleInfo") -> None:
     print_runs(info.runs)
     if info.last_at_ms and info.outcome != "started":
         note(f"no run at {in_zone(info.last_at_ms, info)}: {info.note}")
-    if failed := next((run for run in info.runs if run.state == "Failed"), None):
+    if failed := next((run for run in info.runs if run.state == "failed"), None):
         note(f"to see why a run has failed: tiflow job get {failed.id}")
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 ALERTS_MAX = 6  #: so that the output fits 24 lines
 JOINED_MAX = 5
 BARS, CHART_COLUMNS = "▁▂▃▄▅▆▇█", 15
-JOB_STATES = ("Running", "Created", "Pausing", "Paused", "Canceling", "Failed", "Canceled", "Finished")
+JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", "canceled", "succeeded")
 
 
 @command(reads=True)
@@ -116,7 +116,7 @@ def _show_work(overview: "ClusterOverview") -> None:
     others = {} if overview.stale else {name: slots[name] for name in ("free", "drained", "unavailable")}
     _field("Executors", _counts(overview.executors) or "0 alive")
     _field("Slots", f"{slots['used']:,} of {total:,} in use", f", {rest}" if (rest := _counts(others)) else "")
-    jobs = {name.lower().replace("created", "not started"): overview.jobs.get(name, 0) for name in JOB_STATES}
+    jobs = {name: overview.jobs.get(name, 0) for name in JOB_STATES}
     _field("Jobs", _counts(jobs) or "0 running")
     _field("Tasks", f"{overview.tasks_waiting:,} waiting")
     if overview.stale:

@@ -439,7 +439,7 @@ class Client(JobMethods):
             options: See `TaskOptions`.
 
         Returns:
-            A handle for the job. Without items, the job is Finished at once.
+            A handle for the job. Without items, the job is succeeded at once.
 
         Raises:
             InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.

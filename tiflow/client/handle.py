@@ -48,7 +48,7 @@ class JobHandle:
         if timeout_s is None and not progress:  # a single request is enough if there is nothing to explain
             with suppress(NotFound):
                 job = deque(self.client._watch(self.id, self.uid, lambda: NO_ROWS), maxlen=1)[0].job
-                if job.state == "Finished" and job.succeeded == job.total and not job.long_running:
+                if job.state == "succeeded" and job.succeeded == job.total and not job.long_running:
                     return job
         return self.client.wait(self.id, timeout_s=timeout_s, progress=progress)
 

@@ -105,7 +105,7 @@ class JobMethods(ClusterMethods):
 
         Args:
             limit: Maximum number of jobs.
-            state: One or more states, for example "Running". Default: all states.
+            state: One or more states, for example "running". Default: all states.
             project: One or more projects. Default: all projects.
             type: One or more types, for example "command". Default: all types.
             labels: Labels that a job must have.
@@ -609,10 +609,10 @@ class JobMethods(ClusterMethods):
                 position.row = ended.row + 1
                 if ended.group == MASTER_GROUP and ended.results:
                     last = ended
-        if job.state == "Finished" and last is not None:
+        if job.state == "succeeded" and last is not None:
             return calls.decode(self._read_result(job, last))
         for step in self._masters.call(api.ListSteps(id, job.uid, only_end=True)).steps:
-            if step.outcome and step.outcome.error and job.state == "Failed":
+            if step.outcome and step.outcome.error and job.state == "failed":
                 data: Any = step.outcome.data
                 data = data if isinstance(data, bytes) else self._blobs.read(job.project, data)
                 return calls.value_of(data)

@@ -256,7 +256,7 @@ class Collector:
         if update.job.long_running:
             current = {group.name for group in update.job.groups if not group.canceled}
             self._stopped = self._done.keys() - current - {MASTER_GROUP}
-        elif update.job.state == "Finished":
+        elif update.job.state == "succeeded":
             self._stopped = {group.name for group in update.job.groups if group.skipped}
         for row in update.rows:
             if row.row >= self._next_row:

@@ -182,7 +182,7 @@ class ArchiveFile:
         history of another below an equal share. Within each class, the job that ended first expires first.
         """
         is_old = JOBS.c.ended_at_ms < ended_before_ms
-        has_succeeded = JOBS.c.state == str(JobState.FINISHED)
+        has_succeeded = JOBS.c.state == str(JobState.SUCCEEDED)
         with self._engine.connect() as connection, ExitStack() as stack:
             connection.exec_driver_sql("BEGIN")
             rows = list(islice(stack.enter_context(closing(_oldest_first(connection, kept, is_old))), limit))

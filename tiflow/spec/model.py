@@ -310,7 +310,7 @@ class Packages(Record, frozen=True):
 class Cause(Record, frozen=True):
     """What has started a job of `on_failure` or `on_success`. Its times are 0 if they do not apply."""
 
-    state: str  #: Failed or Finished; NotStarted if a schedule could not start its job
+    state: str  #: failed or succeeded; not-started if a schedule could not start its job
     job_id: str = ""
     error: str = ""
     schedule: str = ""

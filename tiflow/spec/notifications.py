@@ -71,7 +71,7 @@ def is_url(url: Any) -> bool:
 
 def event_variables(cause: Cause, job_key: str, project: str) -> dict[str, str]:
     """Return the environment variables of the tasks of the follow-up with this key."""
-    what = {"Finished": "has finished", "Failed": "has failed"}.get(cause.state)
+    what = {"succeeded": "has finished", "failed": "has failed"}.get(cause.state)
     text = f"Job {cause.job_id} {what}" if what else f"Schedule {cause.schedule} could not start its job"
     text = (f"{text}: {cause.error}" if cause.error else text).replace("\0", "")
     fields = {name: None if value == 0 else value for name, value in asdict(cause).items()}

@@ -15,9 +15,9 @@ _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
-    "stopped": ("cannot continue after the restore", "job get", "job list --state Paused"),
-    "failed": ("failed", "job errors", "job list --state Failed"),
-    "failing": ("is failing", "job errors", "job list --state Running"),
+    "stopped": ("cannot continue after the restore", "job get", "job list --state paused"),
+    "failed": ("failed", "job errors", "job list --state failed"),
+    "failing": ("is failing", "job errors", "job list --state running"),
     "waiting": ("waits", "job explain", "job list"),
 }
 

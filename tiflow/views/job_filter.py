@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from tiflow.errors import InvalidArgument
 from tiflow.spec.names import bare, project_in
 
-State: TypeAlias = Literal["Created", "Running", "Pausing", "Paused", "Canceling", "Canceled", "Finished", "Failed"]
+State: TypeAlias = Literal["waiting", "running", "pausing", "paused", "canceling", "canceled", "succeeded", "failed"]
 STATES: tuple[State, ...] = get_args(State)
 
 _Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]

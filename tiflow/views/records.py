@@ -10,7 +10,7 @@ from msgspec import Struct, msgpack
 
 from tiflow.spec.model import JobSpec, Millis
 
-ENDED = ("Finished", "Failed", "Canceled")
+ENDED = ("succeeded", "failed", "canceled")
 
 
 class GroupProgress(Struct, frozen=True):
@@ -70,10 +70,10 @@ def decode_status(report: bytes) -> dict[str, Any]:
 
 
 class FollowUpInfo(Struct, frozen=True):
-    """The job that `on_failure` or `on_success` has started. A notification was delivered when it is Finished."""
+    """The job that `on_failure` or `on_success` has started. A notification was delivered when it is succeeded."""
 
     id: str  #: job id; "" if it could not be started
-    state: str  #: as in `JobInfo.state`; NotStarted; or Unknown, for example because it was deleted
+    state: str  #: as in `JobInfo.state`; not-started; or Unknown, for example because it was deleted
     reason: str = ""  #: why it has not finished: its latest error, and what it waits for
 
 
@@ -115,7 +115,7 @@ class JobInfo(Struct, frozen=True):
 
     id: str = ""  #: id that the user chose, or a generated one
     uid: int = 0  #: unique number of the submission; a later job with the same id has another one
-    state: str = ""  #: Created, Running, Pausing, Paused, Canceling, Canceled, Finished or Failed
+    state: str = ""  #: waiting, running, pausing, paused, canceling, canceled, succeeded or failed
     type: str = ""  #: command, python, pool, durable, or the job type of a long-running job
     project: str = ""  #: project whose quotas the job uses
     groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
@@ -152,7 +152,7 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def ended(self) -> bool:
-        """Whether the job is Finished, Failed or Canceled."""
+        """Whether the job has succeeded, has failed or was canceled."""
         return self.state in ENDED
 
     @property

@@ -77,7 +77,7 @@ def job_view(info: JobInfo) -> Job:
     members = tuple(map(_as_json, info.members))
     more: dict[str, Any] = {
         "type": _THEIR_TYPES.get(info.type, info.type),
-        "error": JobError("JOB_FAILED" if info.state == "Failed" else "TASK_FAILED", info.error)
+        "error": JobError("JOB_FAILED" if info.state == "failed" else "TASK_FAILED", info.error)
         if info.error
         else None,
         "members": members,

@@ -147,7 +147,7 @@ with client.executor() as pool:
         assert pool.submit(named, 0).result(60) == (SCALE, SCALE + 10, False)
         assert pool.submit(by_name, 0).result(60) == SCALE + 10
     SCALE = 100
-    assert pool.submit(nested, 5).result(60) == "Finished"
+    assert pool.submit(nested, 5).result(60) == "succeeded"
 with client.executor(initializer=connect, initargs=("here",)) as pool:
     assert list(pool.map(connected, range(3))) == ["here"] * 3, "globals that an initializer has set are kept"
     Model.weight = 50

@@ -8,7 +8,7 @@ leaves a hidden process, one stops and kills the process that started it. Also: 
 wrong clock, a copied executor, a crashed host, and a MariaDB that is killed or stopped. Every third time, two faults
 overlap. At the end all faults are healed, and the results are checked:
 
-- every job whose submission was answered is Finished, with the right results;
+- every job whose submission was answered is succeeded, with the right results;
 - the log has exactly one finish per task;
 - the harmful tasks have ended, too;
 - no two attempts of a task were alive at the same time (the tasks record when they are alive);
@@ -288,7 +288,7 @@ def find_problems(cluster: Cluster, load: Load, harmful: list[JobHandle]) -> lis
         client.wait(job.id, timeout_s=SETTLE_S)
     for id in (*load.quick, *load.holding):
         state = client.wait(id, timeout_s=SETTLE_S).state
-        if state != "Finished":
+        if state != "succeeded":
             problems.append(f"job {id} is {state}")
     for id, count in load.quick.items():
         if [result.value for result in client.results(id)] != list(range(count)):

@@ -87,12 +87,12 @@ def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
         if request[0] == "read":
             return state if answer == state else None
         if request[0] == "submit":
-            expected, after = ("exists", state) if exists else ("done", (request[1], "Created"))
+            expected, after = ("exists", state) if exists else ("done", (request[1], "waiting"))
         elif not exists:
             expected, after = MISSING, state
         else:
-            canceled = state[1] == "Canceled" or request[0] == "cancel"
-            expected, after = "done", (state[0], "Canceled" if canceled else "Paused")
+            canceled = state[1] == "canceled" or request[0] == "cancel"
+            expected, after = "done", (state[0], "canceled" if canceled else "paused")
         return after if answer in (None, expected) else None
 
     return MISSING, step

@@ -70,8 +70,8 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
     second = client.schedules.trigger("research:s")
     assert second.wait(timeout_s=60).project == "research"
     assert [(one["id"], one["state"]) for one in run("runs research:s")] == [
-        (second.id, "Failed"),
-        (first.id, "Finished"),
+        (second.id, "failed"),
+        (first.id, "succeeded"),
     ]
 
     done = cluster.cli("schedule", "delete", "missing", "research:s")

@@ -93,7 +93,7 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
     shown = cluster.cli("job", "list", "--label", "team=a", "--sort", "id", "--reverse", "--limit", "1", "-q")
     assert shown.stdout == "red:old-red\n"
     row = cluster.cli("job", "list", "--search", "new-l", "--since", "1h", "--no-headers").stdout
-    assert row.split()[:4] == ["new-label", "Created", "0%", "0/1"]
+    assert row.split()[:4] == ["new-label", "waiting", "0%", "0/1"]
     assert row.endswith("  an executor\n")
 
 
@@ -113,14 +113,14 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
         (["tasks", "red:new-red", "--start", "9" * 30], 2, "a number is too large"),
         (["cancel", "--all", "--project", "red", "--yes", "--dry-run"], 0, "would cancel 1 job with 1 task"),
         (["delete", "--all", "--yes", "--label", "archive=down"], 7, "archived jobs are missing"),
-        (["wait", "red:new-red", "red:old-red", "--timeout", "0"], 8, "job red:old-red is Canceled"),
+        (["wait", "red:new-red", "red:old-red", "--timeout", "0"], 8, "job red:old-red is canceled"),
     ],
 )
 def test_commands_that_change_nothing(cluster: Cluster, args: list[str], code: int, message: str):
     done = cluster.cli("job", *args)
 
     assert (done.returncode, message in done.stdout + done.stderr) == (code, True), done
-    assert cluster.client().get("red:new-red").state == "Paused"
+    assert cluster.client().get("red:new-red").state == "paused"
 
 
 def test_ids_come_from_stdin_and_an_error_does_not_stop_the_others(cluster: Cluster):
@@ -129,7 +129,7 @@ def test_ids_come_from_stdin_and_an_error_does_not_stop_the_others(cluster: Clus
 
     done = cluster.cli("job", "cancel", "-", "--reason", "outdated", "--json", input="missing\n\npiped\n")
 
-    assert (done.returncode, [job["state"] for job in json.loads(done.stdout)]) == (3, ["Canceled"])
+    assert (done.returncode, [job["state"] for job in json.loads(done.stdout)]) == (3, ["canceled"])
     assert any("outdated" in event.message for event in client.events("piped"))
 
 
@@ -158,7 +158,7 @@ def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Clust
 
     assert b"Pause 3 jobs with 3 tasks, 0 running?" in shown
     assert (cli.returncode, changed.split()) == (0, [b"ask-2"])
-    assert [job.id for job in client.list(search="ask-", state="Created")] == ["ask-3", "ask-1"]
+    assert [job.id for job in client.list(search="ask-", state="waiting")] == ["ask-3", "ask-1"]
 
 
 def test_the_project_of_the_context_limits_the_jobs(

@@ -84,7 +84,7 @@ def test_a_night_with_top(one_master: Cluster, terminal: Terminal, tmp_path: Pat
     cluster, client = one_master, one_master.client()
     client.run_command(["sh", "-c", TASK, "sh", r"日本\033[2Jfirst", str(tmp_path / "go")], id="talker")
     client.run_command(["true"], id="needs-gpu", resources={"gpu": 1})
-    eventually(lambda: client.get("talker").state == "Running")
+    eventually(lambda: client.get("talker").state == "running")
     assert [job["id"] for job in json.loads(cluster.cli("top", "--json").stdout)["jobs"]] == ["needs-gpu", "talker"]
     assert "healthy" in cluster.cli("top", check=True).stdout
 
@@ -98,7 +98,7 @@ def test_a_night_with_top(one_master: Cluster, terminal: Terminal, tmp_path: Pat
     terminal.press("y", expect="job needs-gpu is Cancel")
     terminal.press("2", "d", expect="Drain executor e1?")
     terminal.press("y", expect="executor e1 is draining")
-    assert (client.get("talker").state, client.executors()[0].drain) == ("Running", True)
+    assert (client.get("talker").state, client.executors()[0].drain) == ("running", True)
     output = (reader := cluster.client()).logs("talker", follow=True)
     next(output)
     reader.close()  # this is how `top` leaves a silent log

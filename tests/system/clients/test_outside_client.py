@@ -78,7 +78,7 @@ def scenario(store: Path) -> None:
         for unreachable in (client.results("e2-batch"), client.logs("e2", 0)):
             with pytest.raises(Unavailable, match="neither directly nor through a master"):
                 next(unreachable)
-        assert client.get("e2-batch").state == "Finished"
+        assert client.get("e2-batch").state == "succeeded"
         stranger.stop(0)
 
 

@@ -130,10 +130,10 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     person.chooses("Retry…")
     person.sees("1 failed task and 1 skipped task")
     person.chooses("Retry tasks")
-    person.sees("nightly Finished", "4 succeeded")
+    person.sees("nightly Succeeded", "4 succeeded")
     person.chooses("Clone…")
     person.chooses("Submit job")
-    person.sees("nightly-copy Finished")
+    person.sees("nightly-copy Succeeded")
 
 
 def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(person: Person, http: Http):
@@ -159,7 +159,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
         http("POST", "jobs", WAITS | {"id": id})
     person.opens("jobs/stuck-a", "Why tasks wait main: needs nowhere: 0 of 1")
     person.opens("jobs?q=stuck", "stuck-c Waiting 0 % needs nowhere")
-    for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
+    for verb, state in {"Pause": "paused", "Resume": "Waiting", "Cancel": "canceled", "Delete": ""}.items():
         person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
         person.presses("x", "j", "j", "x")
         if verb == "Cancel":
@@ -170,7 +170,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
         person.chooses(f"{verb} jobs")
         expect(person.page.get_by_role("dialog")).to_have_count(0)
         person.sees(f"stuck-c {state}*stuck-b Waiting*stuck-a {state}" if state else "1 job")
-    assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/Created"]
+    assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/waiting"]
 
 
 def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, http: Http):
@@ -182,7 +182,7 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
     person.page.keyboard.down("Enter")  # the key repeats
     person.page.keyboard.up("Enter")
     person.finds_it_accessible()
-    assert http("GET", "jobs/twice")["state"] == "Created"
+    assert http("GET", "jobs/twice")["state"] == "waiting"
 
     http("POST", "jobs/twice/cancel")
     person.presses("Enter")
@@ -235,7 +235,7 @@ def test_executors_schedules_and_projects_are_managed(person: Person, http: Http
     person.sees("There are no schedules")
     http("POST", "schedules", {"name": "hourly", "cron": "7 * * * *", "job": {"argv": ["true"]}})
     expect(person.main.get_by_role("img", name="24 runs in the next 24 hours")).to_be_visible()
-    for verb, text in {"Trigger": "Last run*Finished", "Pause": "Next run Paused"}.items():
+    for verb, text in {"Trigger": "Last run*Succeeded", "Pause": "Next run Paused"}.items():
         person.chooses(f"{verb} hourly")
         person.chooses(f"{verb} schedule")
         expect(person.page.get_by_role("dialog")).to_have_count(0)
@@ -417,7 +417,7 @@ def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluste
     person.page.get_by_label("Value").fill('{"by": "ada"}')
     person.presses("Enter")
 
-    person.sees("Finished", """call repr*Succeeded*{'by': 'ada'}""")
+    person.sees("succeeded", """call repr*Succeeded*{'by': 'ada'}""")
     client.schedules.delete("approval")
     job.delete()
 

@@ -119,7 +119,7 @@ def pause_mysql(cluster: Cluster) -> None:
 
     def projected() -> bool:
         query = "select state from tiflow.jobs where id = 'mysql'"
-        return "Finished" in cluster.compose(*MYSQL, query)
+        return "succeeded" in cluster.compose(*MYSQL, query)
 
     until("the job in MySQL", projected)
     until("MySQL is healthy", lambda: cluster.health("mysql") == "healthy")
@@ -201,7 +201,7 @@ def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
     with cluster.engine.powered_off(_containers(cluster)):
         shutil.rmtree(DATA)
         (MARKS / "rebooted").touch()
-    until("the end of the restored job", lambda: cluster.job("long")["state"] == "Finished")
+    until("the end of the restored job", lambda: cluster.job("long")["state"] == "succeeded")
     cluster.finished("leader", 60)
     cluster.tiflow_on_host("job", "list")  # with the token and the CA from before
     _wait_until_healthy(cluster, services)

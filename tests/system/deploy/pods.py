@@ -136,7 +136,7 @@ class Cluster:
         """Wait for a job. Raises Failed unless all tasks succeeded and no two attempts of a task overlapped."""
         job = until(f"the end of job {id}", lambda: (job := self.job(id))["ended_at_ms"] and job, within_s=300)
         succeeded = sum(group["succeeded"] for group in job["groups"])
-        if (job["state"], succeeded) != ("Finished", count):
+        if (job["state"], succeeded) != ("succeeded", count):
             raise Failed(f"job {id} is {job['state']}: {succeeded} of {count} tasks succeeded")
         judged = [check_marks((MARKS / f"{id}-{index}").read_text()) for index in range(count)]
         retries, overlaps, unended = (sum(column) for column in zip(*judged, strict=True))

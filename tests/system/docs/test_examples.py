@@ -13,4 +13,4 @@ def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Clu
     jobs = [cluster.client().submit(load_job(str(path))) for path in paths]
 
     assert jobs
-    assert [job.wait(timeout_s=120).state for job in jobs] == ["Finished"] * len(jobs)
+    assert [job.wait(timeout_s=120).state for job in jobs] == ["succeeded"] * len(jobs)

@@ -94,7 +94,7 @@ def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere
     assert attempts == [1, 1, 2, 2]
     for job in (polite, stubborn):
         job.cancel()
-        assert job.wait(timeout_s=30).state == "Canceled"
+        assert job.wait(timeout_s=30).state == "canceled"
 
 
 def test_an_idle_executor_is_drained_at_once_and_invalid_drains_are_refused(cluster: Cluster):

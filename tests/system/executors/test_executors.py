@@ -61,7 +61,7 @@ def test_results_and_logs_are_deleted_with_their_job(cluster: Cluster):
     talking = client.run_python("marks:talk", ["a"] * 4, path=WORK)
     other = client.run_python("marks:big", [4_096] * 4, path=WORK)
     for one in (job, talking, other):
-        assert one.wait(timeout_s=20).state == "Finished"
+        assert one.wait(timeout_s=20).state == "succeeded"
 
     def kept(uid: int) -> list[Path]:
         return [path for name in cluster.executors for path in cluster.data_dir(name).glob(f"*/{uid}")]
@@ -116,7 +116,7 @@ def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small
     eventually(lambda: not any(one.unhealthy for one in client.executors()))
     more = client.run_python("marks:slow", [0.2] * 4, path=WORK)
     eventually(lambda: {task.executor for task in more.tasks()} >= {"e1", "e2"})
-    assert more.wait(timeout_s=20).state == "Finished"
+    assert more.wait(timeout_s=20).state == "succeeded"
 
 
 FORGET_FIRST_ASSIGNMENT = """
@@ -138,7 +138,7 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
 
     job = cluster.client().run_command(["true"])
 
-    assert job.wait(timeout_s=20).state == "Finished"
+    assert job.wait(timeout_s=20).state == "succeeded"
     eventually(lambda: "session_diverged" in cluster.log("m1"))
 
 
@@ -183,7 +183,7 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
     assert "alive, excluded for" in listed
     assert "3 failures, last: its agent died" in listed
     assert (task.state, task.attempt) == ("waiting", 2)
-    assert job.wait(timeout_s=20).state == "Finished"
+    assert job.wait(timeout_s=20).state == "succeeded"
 
     (task,) = job.tasks()
     assert (task.state, task.attempt, task.executor) == ("succeeded", 2, "e1")

@@ -87,10 +87,10 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
 
     job = client.run_command(["sh", "-c", script, "sh", *parts], outputs=[], retries_max=0).wait(timeout_s=60)
 
-    assert job.state == "Finished"
+    assert job.state == "succeeded"
     script = "touch x $TMPDIR/x; seq 99999"
     later = client.run_command(["sh", "-ec", script], result="stdout", outputs=["x"], retries_max=0)
-    assert later.wait(timeout_s=60).state == "Finished"
+    assert later.wait(timeout_s=60).state == "succeeded"
     boxes = cluster.data_dir("e1") / "work"
     eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
 
@@ -118,7 +118,7 @@ def test_tasks_die_with_their_executor(cluster: Cluster):
     eventually(lambda: not Path(f"/proc/{pid}").exists())
     job.cancel()
     cluster.restart("e1")
-    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "succeeded"
 
 
 @pytest.mark.parametrize(

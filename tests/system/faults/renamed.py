@@ -41,7 +41,7 @@ def main(file: Path) -> None:
         cluster.kill("m1")
         assert cluster.wait_leader() in ("m2", "m3")
         cluster.client().run_command(["true"], id="j")
-        assert cluster.client().get("j").state == "Created"
+        assert cluster.client().get("j").state == "waiting"
 
 
 def connected(cluster: Cluster) -> set[str]:

@@ -100,7 +100,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
 
     with tiflow.cluster():
         order.options(id="order").submit()
-    assert client.wait("order", timeout_s=LONG_S).state == "Failed"
+    assert client.wait("order", timeout_s=LONG_S).state == "failed"
     other = client.run_python(len, [DATA]).id
     eventually(lambda: client.cluster_status().archived == 2, LONG_S)
     client = reboot(cluster, gate.touch)
@@ -112,7 +112,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
     until_sizes(cluster, [2])
 
     client.retry("order")
-    assert client.wait("order", timeout_s=LONG_S).state == "Finished"
+    assert client.wait("order", timeout_s=LONG_S).state == "succeeded"
     eventually(lambda: client.cluster_status().archived == 1, LONG_S)
     ten_days_later = "from tiflow.master.replica.proposer import Proposer as P; now = P.wall_ms\n"
     cluster.patch("m1", ten_days_later + "P.wall_ms = lambda self: now(self) + 864_000_000")

@@ -56,7 +56,7 @@ class Load:
                 began_s = time.monotonic()
                 id, number = f"load-{number}", number + 1
                 self._client.run_python("operator:neg", [number, number], id=id)
-                assert self._client.wait(id, timeout_s=30 * SLOWDOWN).state == "Finished"
+                assert self._client.wait(id, timeout_s=30 * SLOWDOWN).state == "succeeded"
                 self.slowest_s = max(self.slowest_s, time.monotonic() - began_s)
                 if number % 5 == 0:
                     self._client.delete(id)

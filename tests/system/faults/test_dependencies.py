@@ -35,7 +35,7 @@ def test_the_order_of_groups_is_kept_when_executors_and_the_leader_die(
     cluster.kill(cluster.wait_leader())
 
     info = job.wait(timeout_s=60)
-    assert (info.state, info.succeeded) == ("Finished", 16)
+    assert (info.state, info.succeeded) == ("succeeded", 16)
     for earlier, later in ((first, second), (second, third)):
         ends = {mark["index"]: mark["at"] for mark in marks.read(earlier) if mark["event"] == "end"}
         starts = [mark["at"] for mark in marks.read(later) if mark["event"] == "start"]

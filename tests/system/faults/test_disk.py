@@ -89,7 +89,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 
     submissions.wait_for_more()
     assert_no_job_was_lost(cluster, submissions)
-    assert running.wait(timeout_s=30).state == "Finished"
+    assert running.wait(timeout_s=30).state == "succeeded"
     assert "lease_lost" not in cluster.log("e1")
 
 
@@ -107,7 +107,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
     eventually(lambda: "scheduling_paused" in cluster.log(cluster.wait_leader()))
 
     canceled.cancel()
-    eventually(lambda: canceled.info().state == "Canceled")
+    eventually(lambda: canceled.info().state == "canceled")
     client.delete(canceled.id)
     client.drain("e1", deadline_s=0)
     eventually(lambda: moved.info().running == 0)

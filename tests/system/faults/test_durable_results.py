@@ -137,14 +137,14 @@ def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tm
 
     for job in (second, canceled):
         eventually(lambda job=job: any("--data-max" in reason for reason in job.info().waiting), within_s=LONG_S)
-    assert client.run_command(["true"]).wait(timeout_s=LONG_S).state == "Finished", "the slot is free"
+    assert client.run_command(["true"]).wait(timeout_s=LONG_S).state == "succeeded", "the slot is free"
     canceled.cancel()
-    assert canceled.wait(timeout_s=LONG_S).state == "Canceled"
+    assert canceled.wait(timeout_s=LONG_S).state == "canceled"
     cluster.restart("m1")
     cluster.wait_leader()
     first.delete()
 
-    assert second.wait(timeout_s=LONG_S).state == "Finished"
+    assert second.wait(timeout_s=LONG_S).state == "succeeded"
     assert [(len(result.value), result.attempt) for result in second.results()] == [(700_001, 1)]
     assert sizes_in(runs) == [700_000, 700_001, 700_002]
 
@@ -194,7 +194,7 @@ def test_results_do_not_wait_for_a_dead_master(new_cluster: NewCluster, tmp_path
 
     job = run_function(cluster.client(), tmp_path / "runs", 50_000)
 
-    assert job.wait(timeout_s=LONG_S / 2).state == "Finished"
+    assert job.wait(timeout_s=LONG_S / 2).state == "succeeded"
     assert len(blobs_of(cluster, "e1", *cluster.masters)) == 2
 
 

@@ -82,7 +82,7 @@ def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
 
     cluster.kill(cluster.wait_leader())
 
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
     cluster.wait_executors(2)
     assert job.finish() == [1, 1], "the running attempts were not restarted"
     assert set(spans(job.file)) == {(0, 1), (1, 1)}
@@ -168,7 +168,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluste
 
     (after,) = client.executors()
     assert (after.state, after.incarnation) == ("alive", executor.incarnation)
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
 
 
 def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: NewCluster, tmp_path: Path):
@@ -177,7 +177,7 @@ def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: N
 
     job.handle.cancel()
 
-    assert job.handle.wait(timeout_s=60).state == "Canceled"
+    assert job.handle.wait(timeout_s=60).state == "canceled"
 
 
 def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path: Path):
@@ -380,7 +380,7 @@ def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster
 
     assert cluster.addresses[to] in done.stdout
     assert cluster.wait_leader() == to
-    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "succeeded"
     unknown = cluster.cli("raft", "transfer", "m9")
     assert unknown.returncode == 2
     assert "m9" in unknown.stderr
@@ -419,7 +419,7 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
         if name != wiped and name != cluster.leader():
             cluster.kill(name)
 
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
     assert [result.value for result in job.results()] == list(range(100))
 
 

@@ -24,7 +24,7 @@ def cancel_stubborn_job(cluster: Cluster, directory: Path, then: Callable[[], ob
     job.cancel()
     then()
 
-    assert job.wait(timeout_s=60).state == "Canceled"
+    assert job.wait(timeout_s=60).state == "canceled"
     assert time.monotonic() - began_s > grace_s
 
 
@@ -62,6 +62,6 @@ def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewClust
     expired = queued.wait(timeout_s=60)
     assert expired.error == "timed out after 2500 ms without a placed task (queue-timeout)"
     assert expired.ended_at_ms <= later.wait(timeout_s=60).ended_at_ms
-    assert failing.wait(timeout_s=60).state == "Failed"
+    assert failing.wait(timeout_s=60).state == "failed"
     assert time.monotonic() - began_s > 3.0, "the backoff was not skipped"
     assert next(failing.results(outcomes=True)).attempt == 2, "as [job-backoff] says"

@@ -62,11 +62,11 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     for job in jobs.values():
         wait_for_reason(client, job.id, "has no room for")
 
-    assert client.run_command(["true"], project="other").wait().state == "Finished"
+    assert client.run_command(["true"], project="other").wait().state == "succeeded"
     assert "no room: a value of a step" in cluster.cli("job", "get", jobs["call"].id).stdout
     eventually(lambda: "has no room for" in cluster.cli("status").stdout)
     jobs["gone"].cancel()
-    assert jobs["gone"].wait().state == "Canceled"
+    assert jobs["gone"].wait().state == "canceled"
     full.unlink()
     assert [jobs["call"].result(), jobs["task"].result()] == [100_000] * 2
     assert sorted(log.read_text().split()) == ["call-0", "gone-0", "task-0"]
@@ -167,7 +167,7 @@ def test_old_results_give_way_to_new_work(new_cluster: NewCluster):
 
     for size in range(300_000, 300_005):
         jobs.append(client.run_python(bytes, [size]))
-        assert jobs[-1].wait(timeout_s=LONG_S / 3).state == "Finished"
+        assert jobs[-1].wait(timeout_s=LONG_S / 3).state == "succeeded"
 
     eventually(lambda: client.projects.get("default").data_bytes in range(600_000, 601_000))
     assert [len(result.value) for job in jobs for result in job.results()] == list(range(300_000, 300_005))
@@ -233,11 +233,11 @@ def test_a_project_that_fills_an_executor_stops_only_itself(small_executor: Path
         return any("logs of project greedy" in one.reason for one in client.explain(job.id))
 
     eventually(lambda: waits(waiting) and "delete ended jobs" in cluster.cli("status").stdout, LONG_S)
-    assert client.run_command(talk).wait(timeout_s=LONG_S).state == "Finished"
+    assert client.run_command(talk).wait(timeout_s=LONG_S).state == "succeeded"
     client.cancel(waiting.id)
     cluster.restart("e1")
     cluster.wait_executors(1, LONG_S)
     late = client.run_command(["sleep", "0.2"], count=20, project="greedy")
     eventually(lambda: waits(late), LONG_S)
     batch.delete()
-    assert late.wait(timeout_s=LONG_S).state == "Finished"
+    assert late.wait(timeout_s=LONG_S).state == "succeeded"

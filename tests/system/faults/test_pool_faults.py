@@ -116,7 +116,7 @@ def test_the_pool_of_a_killed_client_ends(new_cluster: NewCluster, start_client:
 
     client = cluster.client()
     job = eventually(lambda: (found := client.get("orphan")).ended and found, within_s=30)
-    assert job.state == "Failed"
+    assert job.state == "failed"
     assert "its client is gone: no request for 2000 ms" in job.error
     assert sorted(notes(tmp_path / "notes")) == ["0", "0-stopped", "1", "1-stopped"], "the other calls never ran"
 
@@ -134,7 +134,7 @@ def test_the_pool_of_a_client_that_was_paused_for_too_long_is_broken(
     _, errors = process.communicate(timeout=LONG_S)
     assert process.returncode == 1
     error = errors.splitlines()[-1]  # calls that were not sent before have another error
-    assert re.search(r"BrokenPool: .*orphan.* is Failed.*: no request for 2000 ms", error), error
+    assert re.search(r"BrokenPool: .*orphan.* is failed.*: no request for 2000 ms", error), error
 
 
 # Results.
@@ -171,7 +171,7 @@ def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
     with delayed.client.executor(on_lost_result="fail") as pool:
         futures = [pool.submit(pooled.blob, size) for size in SIZES]
         eventually(lambda: delayed.client.get(pool.id).succeeded == len(SIZES))
-        assert job.wait(timeout_s=LONG_S).state == "Finished"
+        assert job.wait(timeout_s=LONG_S).state == "succeeded"
         assert kept_by(cluster, "e1")
 
         cluster.kill_host("e1")
@@ -183,8 +183,8 @@ def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
     lost = [result for result in results if result.state == "failed"]
     assert lost
     assert all("executor e1, which is away" in result.error for result in lost)
-    assert job.info().state == "Finished", "it had ended"
-    assert delayed.client.get(pool.id).state == "Failed"
+    assert job.info().state == "succeeded", "it had ended"
+    assert delayed.client.get(pool.id).state == "failed"
 
 
 def test_a_result_whose_file_is_missing_is_computed_again(new_cluster: NewCluster):

@@ -35,7 +35,7 @@ def scenario() -> None:
 
         cut: list[str] = []
         relay = eventually(relayed)
-        assert client.run_command(["true"], count=5).wait(timeout_s=30).state == "Finished"
+        assert client.run_command(["true"], count=5).wait(timeout_s=30).state == "succeeded"
         assert f"caller=e1 relay={relay}" in cluster.log(cut[0]), "the leader learns the name in the certificate"
 
         cluster.kill(relay)
@@ -44,7 +44,7 @@ def scenario() -> None:
         network.heal()
         eventually(lambda: [(one.connected, one.relay) for one in client.executors()] == [(True, "")])
         gate.touch()
-        assert job.wait(timeout_s=30).state == "Finished"
+        assert job.wait(timeout_s=30).state == "succeeded"
         assert client.executors()[0].incarnation == before.incarnation, "no lease was lost"
 
 

@@ -166,8 +166,8 @@ def test_a_paused_job_frees_its_slots_and_continues_from_its_checkpoints(shared:
         job.assert_exact()
 
         job.handle.pause()
-        eventually(lambda: job.handle.info().state == "Paused")
-        assert shared.client().run_command(["true"], count=5).wait(timeout_s=20).state == "Finished"
+        eventually(lambda: job.handle.info().state == "paused")
+        assert shared.client().run_command(["true"], count=5).wait(timeout_s=20).state == "succeeded"
         job.change()
         job.handle.resume()
         eventually(lambda: set(job.attempts().values()) == {2} and job.all_run(), within_s=20)
@@ -196,7 +196,7 @@ def test_a_canceled_job_continues_from_its_checkpoints(shared: Cluster):
         job.wait_running()
         job.assert_exact()
         job.handle.cancel()
-        assert job.handle.wait(timeout_s=30).state == "Canceled"
+        assert job.handle.wait(timeout_s=30).state == "canceled"
         job.change()
         refused = shared.cli("job", "resume", job.handle.id)
         assert (refused.returncode, f"`tiflow job restart {job.handle.id}`" in refused.stderr) == (5, True)
@@ -216,7 +216,7 @@ def test_a_job_that_reaches_its_targets_returns_the_totals(shared: Cluster):
     with FakeJob(shared, **{"target-tick": 20, "target-count": 10, "tick-interval": "20ms"}) as job:
         job.change(10)
 
-        assert job.handle.wait(timeout_s=30).state == "Finished"
+        assert job.handle.wait(timeout_s=30).state == "succeeded"
 
         (result,) = [result for result in job.handle.results() if result.group == "master"]
         assert result.value == {"workers": WORKERS, "ended": WORKERS, "tick": 20 * WORKERS, "count": 10 * WORKERS}
@@ -232,7 +232,7 @@ def test_a_job_whose_source_was_restarted_fails_with_the_reason(shared: Cluster)
 
         job.restart_source()
 
-        assert job.handle.wait(timeout_s=30).state == "Failed"
+        assert job.handle.wait(timeout_s=30).state == "failed"
         error = job.handle.info().error
         assert error.startswith("its job master failed: worker-")
         assert error.count("this source was restarted") == 1

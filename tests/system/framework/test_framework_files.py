@@ -34,7 +34,7 @@ def test_a_job_file_is_run_and_its_members_are_shown(cluster: Cluster, tmp_path:
 
     done = cluster.cli("job", "run", str(file), "--id", "fake", check=True)
 
-    assert "job fake is Finished after" in done.stderr
+    assert "job fake is succeeded after" in done.stderr
     assert "'tick': 10" in done.stdout, "the return value of the job master"
     info = json.loads(cluster.cli("job", "get", "fake", "--json", check=True).stdout)
     assert (info["type"], [one["name"] for one in info["members"]]) == ("fake", ["master", "worker-0", "worker-1"])
@@ -50,7 +50,7 @@ def test_the_reason_why_a_job_waits_names_a_type_that_no_executor_knows(cluster:
 
     (reason,) = client.explain("misspelt")
     assert reason.summary == "master: 1 of 1 tasks wait: needs job-type.fakee: 0 of 2 executors have it"
-    assert client.cancel("misspelt").state == "Canceled"
+    assert client.cancel("misspelt").state == "canceled"
 
 
 def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_its_workers(cluster: Cluster):
@@ -67,7 +67,7 @@ def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_
     assert states() == ["running"] * 3
 
     job.pause()
-    eventually(lambda: job.info().state == "Paused", within_s=20)
+    eventually(lambda: job.info().state == "paused", within_s=20)
     assert states() == ["waiting"] * 3
     before = ticks()
     job.resume()
@@ -78,7 +78,7 @@ def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_
     with pytest.raises(FailedPrecondition, match="only its job master can start and stop its workers"):
         client._masters.call(CancelTasks(uid=job.uid, group="worker", start=0, stop=2, force=True))
     job.cancel()
-    assert job.wait(timeout_s=20).state == "Canceled"
+    assert job.wait(timeout_s=20).state == "canceled"
 
 
 def test_workers_ask_each_other_across_executors_and_end_with_their_job_master(new_cluster: NewCluster):

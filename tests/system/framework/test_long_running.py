@@ -81,7 +81,7 @@ def test_stuck_workers_are_shown_and_replaced(new_cluster: NewCluster):
     def finished() -> bool:
         info = job.info()
         stuck.update({one.name: one for one in info.members if one.state == "stuck"})
-        return info.state == "Finished"
+        return info.state == "succeeded"
 
     eventually(finished, within_s=30, every_s=0.2)
 
@@ -160,10 +160,10 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
         if number % 10 == 4:
             job.update(config | {"workers": rng.randint(1, 4)})
     eventually(equal, within_s=60, every_s=0.5)
-    assert job.info().state == "Running"
+    assert job.info().state == "running"
 
     job.update(config | {"target": "nonsense"})
-    assert job.wait(timeout_s=30 * SLOWDOWN).state == "Failed"
+    assert job.wait(timeout_s=30 * SLOWDOWN).state == "failed"
     change()
     assert job.update(config).unchecked
     assert [one.name for one in job.info().members] == ["master"], "no worker may start with the old config"

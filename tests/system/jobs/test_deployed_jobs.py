@@ -278,7 +278,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         shown = cluster.cli("job", "get", "mail-ada").stdout
         assert re.search(rf"parent: +{id}\n.*signal +sent +waiting .*times out in", shown, re.DOTALL)
         client.signal("mail-ada", "sent")
-        assert job.wait().state == "Finished"
+        assert job.wait().state == "succeeded"
 
     output = "charging\n[check-2/0] checking\ncharging\n"
     assert followed.result().stdout == cluster.cli("job", "logs", id).stdout == output

@@ -66,9 +66,9 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
     eventually(lambda: (found := run.info().follow_up) and "HTTP status 302" in found.reason)
     receiver.status, follow_up = 503, run.info().follow_up.id
     shown = cluster.cli("job", "get", run.id, check=True).stdout
-    assert f"{follow_up} is Running" in shown
+    assert f"{follow_up} is running" in shown
     assert "failed: NotDelivered: the receiver answered with HTTP status" in shown
-    assert " Failed " in cluster.cli("schedule", "list", check=True).stdout
+    assert " failed " in cluster.cli("schedule", "list", check=True).stdout
     run.delete()
     leader = cluster.wait_leader()
     cluster.kill(leader)
@@ -81,7 +81,7 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
         cluster.restart(name)
     receiver.status = 200
 
-    assert client.wait(follow_up, timeout_s=60).state == "Finished"
+    assert client.wait(follow_up, timeout_s=60).state == "succeeded"
     status, event = receiver.posts[-1]
     error = "task load/0: exit code 1: the database is down"
     assert (status, [one for _, one in receiver.posts]) == (200, [event] * len(receiver.posts))
@@ -91,7 +91,7 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
         "text": f"Job {run.id} has failed: {error}",
         "job_id": run.id,
         "project": "default",
-        "state": "Failed",
+        "state": "failed",
         "error": error,
         "schedule": "nightly",
     }
@@ -131,14 +131,14 @@ def test_secrets_commands_and_jobs_follow_a_job(
     assert [result.value.strip() for result in second.results()] == [
         "sent with the first job: Job first has finished"
     ]
-    eventually(lambda: second.info().follow_up.state == "Finished")
+    eventually(lambda: second.info().follow_up.state == "succeeded")
     assert ([event["job_id"] for _, event in receiver.posts], receiver.logins) == (
         [second.id],
         ["Basic YWRhOnBAc3M="],
     )
-    eventually(lambda: (found := stuck.info().follow_up) and found.state == "Finished")
+    eventually(lambda: (found := stuck.info().follow_up) and found.state == "succeeded")
     event = json.loads((tmp_path / "event.json").read_text())
-    assert (event["state"], event["started_at_ms"], "queue-timeout" in event["error"]) == ("Failed", None, True)
+    assert (event["state"], event["started_at_ms"], "queue-timeout" in event["error"]) == ("failed", None, True)
 
 
 @pytest.mark.parametrize("answer", [b"POST /T0PSECRET\r\n", b"HTTP/1.1 302 x\r\nLocation: http://[T0PSECRET\r\n\r\n"])

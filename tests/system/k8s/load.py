@@ -61,8 +61,8 @@ class Job:
         """Let the job end. Raises Failed unless it succeeds, and each task has started once and ended once."""
         self.release_tasks()
         until(f"the end of job {self._id}", self._ended, WAIT_S)
-        if (state := self._release.tiflow("job", "get", self._id)["state"]) != "Finished":
-            raise Failed(f"job {self._id} is {state}, expected Finished")
+        if (state := self._release.tiflow("job", "get", self._id)["state"]) != "succeeded":
+            raise Failed(f"job {self._id} is {state}, expected succeeded")
         for kind in ("start", "end"):
             marks = self.marks(kind)
             if wrong := {index: marks[index] for index in range(self._count) if marks[index] != 1}:

@@ -120,7 +120,7 @@ class State:
         self.revision += 1
         uid = uid or self.revision
         values: dict[str, object] = {
-            "state": "Created",
+            "state": "waiting",
             "type": "command",
             "info": b"info",
             "spec": b"\x00spec\xff",

@@ -18,13 +18,13 @@ JOBS = 20_000
 FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
-SELECT n, 'job-' || n, iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', '', 0,
+SELECT n, 'job-' || n, iif(n = 5, 'failed', 'succeeded'), 'command', x'', '', '', 0,
     0, 0, 1, 1, 0, 0, 1, 1, n, n, 1, x''
 FROM numbers
 """
 
 
-def record(uid, state="Finished", prefix=""):
+def record(uid, state="succeeded", prefix=""):
     """Return a job of 100 bytes that has ended at the time `uid`."""
     counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
     times = {"submitted_at_ms": 0, "ended_at_ms": uid, "mod_revision": uid}
@@ -41,7 +41,7 @@ def append(archive, *records):
 
 def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
     with closing(ArchiveFile(tmp_path)) as archive:
-        append(archive, record(1, "Failed"), record(2, "Canceled"), record(3), record(4, "Failed"), record(5))
+        append(archive, record(1, "failed"), record(2, "canceled"), record(3), record(4, "failed"), record(5))
 
         def expirable(ended_before_ms, size_bytes_max, kept=(), limit=9):
             return [job.uid for job in archive.expirable(ended_before_ms, size_bytes_max, kept, limit)]
@@ -59,7 +59,7 @@ def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
 def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
     with closing(ArchiveFile(tmp_path)) as archive:
         append(archive, record(1), record(2), record(3, prefix="quiet:"))
-        append(archive, *(record(uid, "Failed", "busy:") for uid in range(4, 10)))
+        append(archive, *(record(uid, "failed", "busy:") for uid in range(4, 10)))
 
         assert [job.uid for job in archive.expirable(0, 500, (), 9)] == [4, 5, 6, 7]
         assert [job.uid for job in archive.expirable(0, 500, range(4, 10), 9)] == []
@@ -104,9 +104,9 @@ def test_no_query_reads_all_jobs(tmp_path):
         def uids(**filters: object) -> list[int]:
             return [row.uid for row in archive.history.list_jobs(2, **filters)]
 
-        assert uids() == uids(state="Finished") == [JOBS, JOBS - 1]
-        assert uids(state="Failed") == uids(state="Failed", before_uid=JOBS, after_uid=1) == [5]
-        assert (uids(before_uid=7), uids(state="Finished", before_uid=7)) == ([6, 5], [6, 4])
+        assert uids() == uids(state="succeeded") == [JOBS, JOBS - 1]
+        assert uids(state="failed") == uids(state="failed", before_uid=JOBS, after_uid=1) == [5]
+        assert (uids(before_uid=7), uids(state="succeeded", before_uid=7)) == ([6, 5], [6, 4])
         assert [job.uid for job in archive.history.ended("job-7")] == [7]
         assert archive.history.archived("job-7") is None
         assert archive.history.archived_revisions([7]) == {7: 7}

@@ -74,7 +74,7 @@ async def test_tables_that_were_dropped(server: Server) -> None:
     async with running(projector):
         await check_recovery(projector, state, url)
         server.execute(f"RENAME TABLE `{name}`.jobs TO `{name}`.away")
-        state.put("job", 1, state="Running")
+        state.put("job", 1, state="running")
         projector.wake()
         await until(lambda: has_error(projector, "doesn't exist"))
         server.execute(f"RENAME TABLE `{name}`.away TO `{name}`.jobs")

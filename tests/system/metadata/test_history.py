@@ -17,7 +17,7 @@ def write(url: str, state: State) -> None:
 
 def test_jobs_are_read_back_unchanged(url: str) -> None:
     state = State("mine")
-    for number, job_status in enumerate(["Finished", "Running", "Finished", "Failed"]):
+    for number, job_status in enumerate(["succeeded", "running", "succeeded", "failed"]):
         state.put(f"job-{number % 3}", state=job_status, ended_at_ms=number)
     write(url, state)
     bare = {uid: replace(row, spec=b"") for uid, row in state.jobs.items()}
@@ -25,7 +25,7 @@ def test_jobs_are_read_back_unchanged(url: str) -> None:
         assert history.list_jobs() == [bare[uid] for uid in (4, 3, 1)]
         assert history.list_jobs(limit=2) == [bare[4], bare[3]]
         assert history.list_jobs(limit=2, before_uid=3) == [bare[1]]
-        assert history.list_jobs(limit=1, state="Finished") == [bare[3]]
+        assert history.list_jobs(limit=1, state="succeeded") == [bare[3]]
         assert history.list_jobs(after_uid=1, before_uid=4) == [bare[3]]
         assert history.ended_revisions([1, 2, 4, 9]) == {uid: state.jobs[uid].mod_revision for uid in (1, 4)}
         assert [row.uid for row in history.unfinished()] == [2]
@@ -45,7 +45,7 @@ def test_a_busy_client_does_not_hide_the_submissions_of_others(url: str, monkeyp
     state, busy = State(), "a" * 32
     tokens = ["too-old", "key", *(f"{busy}#{number}" for number in range(5)), "7/1", ""]
     for number, token in enumerate(tokens):
-        state.put(f"job{number}", state="Finished", token=token)
+        state.put(f"job{number}", state="succeeded", token=token)
     store = store_of(url)
     assert store.write(store.claim(), state.changes())
 

@@ -77,7 +77,7 @@ async def test_the_database_follows_the_state(url: str) -> None:
     projector = projector_of(url, state)
     async with running(projector):
         await until(lambda: projector.position.revision == 1)
-        state.put("first", first, state="Running", started_at_ms=1_700_000_000_500)
+        state.put("first", first, state="running", started_at_ms=1_700_000_000_500)
         state.put("second", spec=bytes(range(256)) * 16_384)  # 4 MiB, the maximum size of a spec
         state.tick()
         projector.wake()
@@ -112,8 +112,8 @@ async def test_deleted_jobs_are_removed_and_their_ids_can_be_reused(url: str) ->
 
 async def test_ids_differ_by_case(url: str) -> None:
     state = State()
-    state.put("Job", state="Failed")
-    state.put("job", state="Failed")
+    state.put("Job", state="failed")
+    state.put("job", state="failed")
     projector = projector_of(url, state)
     async with running(projector):
         await until(lambda: projector.position.revision == 2)
@@ -168,9 +168,9 @@ async def test_a_new_leader_continues_at_the_revision_of_the_database(url: str) 
 
 def test_a_deposed_leader_cannot_write_even_at_the_right_position(url: str) -> None:
     state = State()
-    state.put("job", state="Running")
+    state.put("job", state="running")
     old_batch = state.changes()
-    state.put("job", 1, state="Finished")
+    state.put("job", 1, state="succeeded")
     deposed, leader = store_of(url, term=1), store_of(url, term=2)
     assert deposed.claim() == leader.claim() == Position()
 
@@ -339,12 +339,12 @@ def test_an_invalid_url_is_refused(url: str, error: str) -> None:
 @pytest.mark.parametrize("how", ["older", "empty"])
 async def test_an_idle_leader_brings_a_reverted_database_up_to_date(url: str, how: str) -> None:
     state = State()
-    kept, gone = state.put("kept", state="Running"), state.put("gone", state="Running")
+    kept, gone = state.put("kept", state="running"), state.put("gone", state="running")
     projector = projector_of(url, state)
     async with running(projector):
         await until(lambda: projector.position.revision == 2)
         saved = backup(url)
-        state.put("kept", kept, state="Finished")
+        state.put("kept", kept, state="succeeded")
         state.delete(gone)
         projector.wake()
         await until(lambda: projector.position.revision == state.revision)

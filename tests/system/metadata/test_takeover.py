@@ -83,7 +83,7 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
             assert (await archive.checkpoints.get(ResolvedOwner(jobs[id].uid, "", 1), key)).value == value
         assert (await archive.job("done")).jobs["done"].uid == done.uid
     states = {row.id: row.state for row in in_database(url).values()}
-    assert states == {"good": "Created", "bare": "Failed", "done": "Finished", "pool": "Paused", "heir": "Created"}
+    assert states == {"good": "waiting", "bare": "failed", "done": "succeeded", "pool": "paused", "heir": "waiting"}
     assert await take_over(new, "sqlite:////no/such/directory.db"), "later leaders do not need the database"
     assert not adopt(engine, before, "newer", {}), "another cluster was faster"
     with pytest.raises(ForeignWriter, match="belongs to cluster new"):

@@ -95,4 +95,4 @@ def test_a_draining_executor_waits_for_a_leader_to_report_its_last_task(new_clus
     cluster.restart("m1")
 
     assert cluster.wait("e1") == 0
-    assert job.wait(timeout_s=60).state == "Finished"
+    assert job.wait(timeout_s=60).state == "succeeded"

@@ -38,7 +38,7 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
 
         client = three.client()
         job.handle = client.job(job.handle.id)
-        assert client.wait("ends", timeout_s=60).state == "Finished"
+        assert client.wait("ends", timeout_s=60).state == "succeeded"
         job.assert_exact()
         assert job.attempts() == {"master": 1, "worker-0": 1}
         assert client.executors()[0].incarnation == before.incarnation

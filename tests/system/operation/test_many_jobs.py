@@ -72,7 +72,7 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
         return cluster.get("m1")
 
     for round in range(3):  # noqa: B007  `measured` uses it
-        assert f'tiflow_jobs{{state="Created"}} {COPIES + 2}.0' in measured("metrics", metrics)
+        assert f'tiflow_jobs{{state="waiting"}} {COPIES + 2}.0' in measured("metrics", metrics)
         for requests in (
             read,
             change_jobs,
@@ -103,13 +103,13 @@ def read(ask: Ask) -> None:
     def ids(**fields: Any) -> list[str]:
         return [job.id for job in ask(api.ListJobs(**fields)).jobs]
 
-    assert ids(limit=1_000, filter=JobFilter(state=("Created",))) == [
+    assert ids(limit=1_000, filter=JobFilter(state=("waiting",))) == [
         f"waiting-{COPIES - back}" for back in range(1, 1_001)
     ]
     assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
-    assert ids(filter=JobFilter(state=("Failed",))) == ["failed"]
+    assert ids(filter=JobFilter(state=("failed",))) == ["failed"]
     assert ids(filter=JobFilter(q="rare")) == []
-    assert ask(api.ClusterStatus()).jobs["Created"] == COPIES + 2
+    assert ask(api.ClusterStatus()).jobs["waiting"] == COPIES + 2
     for id in ("large", f"waiting-{COPIES - 1}"):
         for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory, api.GetGrid):
             ask(kind(id))

@@ -106,7 +106,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     cluster.kill(leader)
     eventually(lambda: get(http[last], "/readyz")[0] == 503)
     assert metrics(http[last])["raft_has_leader"] == 0
-    assert 'jobs{state="Created"}' not in metrics(http[last])
+    assert 'jobs{state="waiting"}' not in metrics(http[last])
     code, text = get(http[last], "/metrics", new_token())
     assert (code, "admin-token" in text) == (503, True), text
     eventually(lambda: get(executor, "/readyz")[0] == 503 and metrics(executor)["executor_connected"] == 0)

@@ -53,7 +53,7 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         client, gate = cluster.client(timeout_s=30 * SLOWDOWN), cluster.directory / "gate"
         job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
         old_token, old_peers, old_address = cluster.admin_token("m3"), peers(), cluster.addresses["m3"]
-        eventually(lambda: accepts(old_token) and client.get(job.id).state == "Running")
+        eventually(lambda: accepts(old_token) and client.get(job.id).state == "running")
         (before,) = client.executors()
         cluster.kill("m3")
         old_disk = cluster.data_dir("m3").rename(cluster.directory / "old")
@@ -68,7 +68,7 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
             assert accepts(old_token), "nothing is final yet"
             restart(cluster, name, peers=peers())
             cluster.wait_leader()
-            assert client.run_command(["true"]).wait(timeout_s=30 * SLOWDOWN).state == "Finished"
+            assert client.run_command(["true"]).wait(timeout_s=30 * SLOWDOWN).state == "succeeded"
         eventually(lambda: all(can_vote(one) and not one.missing for one in client.raft_status()), within_s=30)
         eventually(lambda: accepts(cluster.admin_token("m3")) and not accepts(old_token))
 
@@ -88,7 +88,7 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         cluster.wait_leader()
         cluster.kill("m1")
         gate.touch()
-        assert client.wait(job.id, timeout_s=30 * SLOWDOWN).state == "Finished", (
+        assert client.wait(job.id, timeout_s=30 * SLOWDOWN).state == "succeeded", (
             "the new master is half of a majority"
         )
         assert client.tasks(job.id)[0].attempt == 1
@@ -113,7 +113,7 @@ def scenario() -> None:
         (before,) = only_there.executors()
 
         def works() -> bool:
-            return client.run_command(["true"]).wait(timeout_s=30 * SLOWDOWN).state == "Finished"
+            return client.run_command(["true"]).wait(timeout_s=30 * SLOWDOWN).state == "succeeded"
 
         assert works()
         network.unplug(name)  # first, so that no connection is closed
@@ -132,7 +132,7 @@ def scenario() -> None:
         cluster.kill(second)
 
         gate.touch()
-        assert only_there.wait(job.id, timeout_s=30 * SLOWDOWN).state == "Finished"
+        assert only_there.wait(job.id, timeout_s=30 * SLOWDOWN).state == "succeeded"
         assert works()
         assert only_there.executors()[0].incarnation == before.incarnation, "no lease was lost"
         only_there.close()

@@ -37,7 +37,7 @@ def format_of(cluster: Cluster, name: str) -> int:
 def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tmp_path: Path):
     one = new_cluster(masters=1, executors=1)
     ended = one.client().run_python("operator:neg", KEPT, id="ended")
-    assert ended.wait(timeout_s=20).state == "Finished"
+    assert ended.wait(timeout_s=20).state == "succeeded"
     waiting = one.client().run_command(["sleep", "600"], count=3, id="waiting")
     one.client().pause("waiting")
     before = one.client().get("waiting")
@@ -49,10 +49,10 @@ def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tm
         client = three.client()
         assert [result.value for result in client.results("ended", ordered=True)] == [-i for i in KEPT]
         after = client.get("waiting")
-        assert (after.uid, after.state in ("Pausing", "Paused")) == (before.uid, True)
+        assert (after.uid, after.state in ("pausing", "paused")) == (before.uid, True)
         three.add_executor("e9")
         three.kill(three.wait_leader())
-        assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+        assert client.run_command(["true"]).wait(timeout_s=20).state == "succeeded"
         assert waiting.uid == client.cancel("waiting").uid
 
 
@@ -70,7 +70,7 @@ def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]
     move(old, new, [behind, ahead])
     with new:
         jobs = {f"job-{number}": new.client().wait(f"job-{number}", timeout_s=30).state for number in range(20)}
-        assert set(jobs.values()) == {"Finished"}
+        assert set(jobs.values()) == {"succeeded"}
         assert all(status.term > 1 for status in new.status().values())
 
 
@@ -167,7 +167,7 @@ def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Clu
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader(within_s=20)
     assert [result.value for result in cluster.client().results("before", ordered=True)] == [-i for i in KEPT]
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
 
 
 def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[..., Cluster]):
@@ -177,7 +177,7 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
         cluster.kill(name, signal.SIGTERM)
         cluster.restart(name)
         cluster.wait_leader()
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
     eventually(lambda: [format_of(cluster, name) for name in cluster.masters] == [FORMAT] * 3, retry=(OSError,))
 
     cluster.patch("m3", NEWER)
@@ -190,4 +190,4 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
     cluster.restart("m3")
     assert cluster.wait_exit("m3") == 5
     assert "upgrade it" in cluster.log("m3")
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"

@@ -175,14 +175,14 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
             return {id: (state, total, succeeded) for id, state, total, succeeded in found}
 
     eventually(lambda: sa.inspect(engine).has_table("jobs"))  # jobs do not wait for the migrations
-    eventually(lambda: rows() == {"good": ("Finished", 5, 5), "bad": (bad.info().state, 1, 0)})
+    eventually(lambda: rows() == {"good": ("succeeded", 5, 5), "bad": (bad.info().state, 1, 0)})
     engine.dispose()
 
 
 def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, metadata_url="mysql+pymysql://tiflow:hunter2@127.0.0.1:1/tiflow")
 
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
 
     eventually(lambda: "metadata_unavailable" in cluster.log("m1"))
     assert "hunter2" not in cluster.log("m1")

@@ -64,7 +64,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     assert "free" not in output
     assert "tiflow job errors a --stale" in output
     for command, text in {
-        "job list": "a Failed",
+        "job list": "a failed",
         "job get a": "first failed: main/0",
         "job errors a b": "exit code 3: no file",
         "job tasks a -o wide": "exit code 3: no file",

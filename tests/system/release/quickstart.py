@@ -38,7 +38,7 @@ def main(readme: str, version: str) -> None:
             assert shell("python tasks.py 2>&1").strip() == total  # it finds this one
             sizes, jobs, status = map(shell, commands)
             assert re.search(r"\d[KMG]\s+/usr/lib/python3", sizes), sizes
-            assert "Finished" in jobs, jobs
+            assert "succeeded" in jobs, jobs
             assert "2 alive" in status, status
             with urlopen("http://127.0.0.1:10250/") as dashboard:
                 assert b"<html" in dashboard.read()

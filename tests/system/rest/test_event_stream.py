@@ -36,7 +36,7 @@ def test_a_stream_continues_at_a_master_without_a_leader_and_with_archived_jobs(
             assert (decode(answer.read()), answer.headers["tiflow-tasks"]) == (b"\x43\x03", "3")
     with closing(Subscriber(http, query, first.last_id)) as second:
         grid, job = second.next()
-        assert (job["job"]["id"], job["job"]["state"], cells(grid["grid"]["cells"], 3)) == ("missed", "Failed", "343")
+        assert (job["job"]["id"], job["job"]["state"], cells(grid["grid"]["cells"], 3)) == ("missed", "failed", "343")
         assert second.next("status")["unhealthy"] is None
         assert "\ntiflow_events_subscribers 1" in cluster.get(last)
         assert cluster.kill(last, signal.SIGTERM) == 0

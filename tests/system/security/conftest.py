@@ -56,7 +56,7 @@ def target(cluster: Cluster, attacker: Tls, tmp_path: Path) -> Iterator[Target]:
 
         opener.write(b"\n")
         assert not cluster.crashed(), cluster.tails()
-        assert job.wait(timeout_s=TIMEOUT_S).state == "Finished"
+        assert job.wait(timeout_s=TIMEOUT_S).state == "succeeded"
         assert marks.read_text().split() == ["start", "end"]
         assert {status.term for status in cluster.status().values()} == {term}, cluster.tails()
         assert "lease_lost" not in cluster.log("e1")[logged:]

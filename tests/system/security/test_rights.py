@@ -262,7 +262,7 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
     ):
         with pytest.raises(tiflow.ResourceExhausted, match="tiflow project set greedy --memory-max"):
             add()
-    assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "Finished"
+    assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "succeeded"
 
 
 def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Callers):

@@ -81,7 +81,7 @@ class Workload:
             part.result()
         assert starts.read_text() == "started\n"
         for job in self._client.list(limit=1_000):
-            assert job.state == "Finished"
+            assert job.state == "succeeded"
             assert [task.attempt for task in self._client.tasks(job.id)] == [1], job.id
 
     def check_progress(self) -> None:
@@ -99,7 +99,7 @@ class Workload:
     def _stream(self) -> None:
         while not self._stopping.wait(0.3):
             job = self._client.run_command(["sh", "-c", 'test "$PASSWORD" = hunter2'], secrets=SECRETS)
-            assert job.wait(timeout_s=WAIT_S).state == "Finished"
+            assert job.wait(timeout_s=WAIT_S).state == "succeeded"
             self._streamed += 1
 
 

@@ -173,7 +173,7 @@ def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):
     assert client.run(abs, -1) == 1
     assert "tiflow secret put default/late" in client.explain(job.id)[0].summary
     client.secrets.put("default/late", "new")
-    assert job.wait().state == "Finished"
+    assert job.wait().state == "succeeded"
     assert client.tasks(job.id)[0].attempt == 1
 
 
@@ -194,7 +194,7 @@ def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluste
 
     shutil.copytree(saved, cluster.data_dir(follower) / "secret-keys")
     eventually(lambda: all(any(cluster.data_dir(name).glob("secret-keys/[0-9a-f]*")) for name in cluster.masters))
-    assert job.wait().state == "Finished"
+    assert job.wait().state == "succeeded"
     cluster.kill(cluster.wait_leader())
     assert client.run(lambda: os.environ["DB"][::-1], **ONCE) == PASSWORD[::-1]
 

@@ -80,7 +80,7 @@ def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects:
         admin.run_command(["true"], id=f"{projects[0]}:new", project=projects[1])
     first, second = clients.values()
     first.delete("order-42")
-    assert second.get("order-42").state == "Finished"
+    assert second.get("order-42").state == "succeeded"
 
 
 def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tuple[str, str], tenant: Tenant):
@@ -198,7 +198,7 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     assert not [event for event in new.cluster_events(tail=10_000) if event.project]
     for id in ("archived", "waiting"):
         new.run_command(["true"], id=id, selectors=["never"])
-    assert [both.get("archived").state, both.schedules.get("nightly").project] == ["Finished", other]
+    assert [both.get("archived").state, both.schedules.get("nightly").project] == ["succeeded", other]
     blobs = api.FindBlobs(name, tuple(value._package.blobs()))
     eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
 

@@ -61,7 +61,7 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     running = next(one.name for one in cluster.client().executors() if one.running)
     cluster.kill(running)  # its guardian reports it over TLS, too, so that the leader does not wait for the lease
 
-    assert job.wait(timeout_s=30).state == "Finished"
+    assert job.wait(timeout_s=30).state == "succeeded"
     assert "reported to the leader: expired" in eventually(lambda: cluster.log(running))
     assert cluster.cli("raft", "status", check=True).stdout
 
@@ -116,7 +116,7 @@ def test_only_clients_with_an_allowed_common_name_are_served(new_cluster: Callab
     cluster = new_cluster(masters=1, executors=1, tls=True, master_config=allowed)
     guest = certificates.issue(cluster.certificates, named("guest"), [], days=1)
 
-    assert cluster.client().run_command(PRINT).wait().state == "Finished"
+    assert cluster.client().run_command(PRINT).wait().state == "succeeded"
     with tiflow.Client(cluster.master_addrs, **guest._asdict()) as client, pytest.raises(PermissionDenied) as caught:
         client.executors()
     assert "guest" in str(caught.value)
@@ -139,7 +139,7 @@ def test_certificates_are_renewed_without_a_restart(new_cluster: Callable[..., C
     assert eventually(lambda: shown() != before)
     cluster.kill(cluster.wait_leader(), signal.SIGTERM)
     cluster.wait_leader()
-    assert cluster.client().run_command(PRINT).wait().state == "Finished"
+    assert cluster.client().run_command(PRINT).wait().state == "succeeded"
 
 
 def test_http_uses_tls(secure: Cluster):

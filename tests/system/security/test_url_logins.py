@@ -36,8 +36,8 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
         for package in packages:
             admin.run_command(["true", package], env=[package], retry=once, on_failure=hook).wait(timeout_s=120)
         large = admin.run_python("builtins:bytes", [1_000], retry=once)
-        assert large.wait(timeout_s=60).state == "Finished"
-        eventually(lambda: sum(job.state == "Failed" for job in viewer.list()) == 2 * len(packages))
+        assert large.wait(timeout_s=60).state == "succeeded"
+        eventually(lambda: sum(job.state == "failed" for job in viewer.list()) == 2 * len(packages))
 
         seen = [viewer.overview(), list(viewer.cluster_events()), viewer._masters.call(api.GetResultStore())]
         seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("cluster", "status").stdout]

@@ -115,14 +115,14 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     new.add_executor("e9", labels={"new": "yes"})
     client.signal("payment-a", "pay")
 
-    assert client.wait("a", timeout_s=60).state == "Finished"
+    assert client.wait("a", timeout_s=60).state == "succeeded"
     assert len({line.split()[1] for line in charged}) == 3
     assert ledger.read_text().splitlines() == charged
     assert [result.value for result in client.results("items")] == [200] * 400
     assert client.start("report").result() == "all is well"
     with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
         list(client.results("ended"))
-    assert client.get("ended").state == "Finished"
+    assert client.get("ended").state == "succeeded"
 
 
 def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(

@@ -64,7 +64,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     client.run_command(["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
     client.pause("paused")
     was_paused.touch()
-    eventually(lambda: client.get("paused").state == "Paused")
+    eventually(lambda: client.get("paused").state == "paused")
     client.run_command(["sleep", "600"], count=5, id="canceled")
     client.cancel("canceled")
     client.run_command(["true"], id="gone")
@@ -88,32 +88,32 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     assert client.cluster_status().cluster_id != lost_id
     with pytest.raises(FailedPrecondition, match="has no results"):
         list(client.results("done"))
-    assert (client.get("done").uid, client.get("done").state) == (done.uid, "Finished")
+    assert (client.get("done").uid, client.get("done").state) == (done.uid, "succeeded")
     assert "job_cannot_continue" in logs(cluster)
-    assert client.get("secretive").state == "Paused"
+    assert client.get("secretive").state == "paused"
     assert "job secretive cannot continue after the restore: its secrets" in cluster.cli("status").stdout
     assert client.get("half").uid > half.uid + 1_000_000
-    assert client.get("paused").state == "Paused"
+    assert client.get("paused").state == "paused"
     with pytest.raises(NotFound):
         client.get("gone")
     cluster.wait_executors(1, within_s=30)
     eventually(lambda: len(ran.read_text()) == 2, within_s=40)
     assert client.checkpoints("half", attempt=1).get("epoch") == b"7", "the numbers of attempts start over"
     go.write_text("")
-    assert client.wait("half", timeout_s=40).state == "Finished"
+    assert client.wait("half", timeout_s=40).state == "succeeded"
     assert len(ran.read_text()) == 2, "it ran exactly once more"
-    assert client.wait("canceled", timeout_s=20).state == "Canceled"
+    assert client.wait("canceled", timeout_s=20).state == "canceled"
     client.resume("paused")
-    assert client.wait("paused", timeout_s=20).state == "Finished"
+    assert client.wait("paused", timeout_s=20).state == "succeeded"
     kinds = [event.kind for event in client.events("half")]
     assert kinds == ["submitted", "started", "restored", "started", "ended"]
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=20).state == "succeeded"
 
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.restart(leader)  # still with --restore-from-metadata
     cluster.wait_leader()
-    assert client.get("half").state == "Finished"
+    assert client.get("half").state == "succeeded"
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
 
@@ -210,8 +210,8 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
         assert "stray" not in [executor.name for executor in clone.executors()]
         two.add_executor("e9")
         clone.cancel("running")
-        assert clone.run_command(["true"], id="new").wait(timeout_s=30).state == "Finished"
-    assert client.get("running").state == "Running"
+        assert clone.run_command(["true"], id="new").wait(timeout_s=30).state == "succeeded"
+    assert client.get("running").state == "running"
     client.cancel("running")
     client.wait("running", timeout_s=20)
 

@@ -60,20 +60,20 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     for needs_masters in (lambda: list(client.results("succeeded")), lambda: client.retry("failed")):
         with pytest.raises(tiflow.FailedPrecondition, match="has expired on the masters"):
             needs_masters()
-    assert client.run_command(["true"], id="failed").wait(timeout_s=30).state == "Finished"
-    only_failed = {"action": "delete", "filter": {"state": ["Failed"]}, "expect": 1}
+    assert client.run_command(["true"], id="failed").wait(timeout_s=30).state == "succeeded"
+    only_failed = {"action": "delete", "filter": {"state": ["failed"]}, "expect": 1}
     assert not Http.of(cluster, "m1")("POST", "jobs/bulk", only_failed)["errors"]
-    assert [job.state for job in client.list() if job.id == "failed"] == ["Finished"], "only the older job matches"
+    assert [job.state for job in client.list() if job.id == "failed"] == ["succeeded"], "only the older job matches"
     newer = client.run_command(["true"], id="large")
     newer.wait(timeout_s=30)
-    row = f"SELECT uid FROM added_later.jobs WHERE uid = {newer.uid} AND state = 'Finished'"
+    row = f"SELECT uid FROM added_later.jobs WHERE uid = {newer.uid} AND state = 'succeeded'"
     eventually(lambda: mysql.execute(row))
     with pymysql.connect(user="root", unix_socket=str(mysql.socket_path)) as locker:
         locker.cursor().execute(f"{row} FOR UPDATE")  # the database learns of the deletion late
         newer.delete()
         with pytest.raises(tiflow.NotFound):
             newer.delete()  # a repeated deletion must not hit the older job
-        assert client.get("large").state == "Canceled"
+        assert client.get("large").state == "canceled"
     client.delete("succeeded")
     with pytest.raises(tiflow.NotFound):
         client.get("succeeded")

@@ -37,7 +37,7 @@ def wait_for_effects(books: Path, count: int) -> None:
 
 def finish(client: Client) -> None:
     client.signal("payment", "end")
-    assert client.wait("order", timeout_s=60).state == "Finished"
+    assert client.wait("order", timeout_s=60).state == "succeeded"
 
 
 def shift_fence(url: str, by_ms: int) -> None:  # noqa: F811
@@ -65,7 +65,7 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     one.cli("cluster", "backup", str(file), check=True)
     client.signal("order", "go")
     wait_for_effects(books, EFFECTS)
-    eventually(lambda: [job.state for job in client.list() if job.id.startswith("fee-")] == ["Finished"])
+    eventually(lambda: [job.state for job in client.list() if job.id.startswith("fee-")] == ["succeeded"])
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 
     lose_all_disks(one)
@@ -112,7 +112,7 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
         lines.write_text("".join(f"{books} {customer}\n" for customer in customers))
         client = cluster.client()
         job = client._masters.call(api.TriggerSchedule("bill", "token", round(time.time() * 1_000)))
-        assert client.wait(job.id, timeout_s=60).state == "Finished"
+        assert client.wait(job.id, timeout_s=60).state == "succeeded"
 
     one = new_cluster(masters=1, executors=1)
     one.client().schedules.create("bill", JobSpec("", (group,)), "0 0 29 2 *")

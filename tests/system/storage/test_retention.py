@@ -94,7 +94,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
 
     mended.touch()
     assert client.retry("bad").uid == bad.uid
-    assert (bad.wait(timeout_s=20).state, (cluster.directory / "ran").read_text()) == ("Finished", "0\n1\n")
+    assert (bad.wait(timeout_s=20).state, (cluster.directory / "ran").read_text()) == ("succeeded", "0\n1\n")
     client.checkpoints("bad", attempt=1).delete("deleted")
     cluster.kill("e1", SIGTERM)
     cluster.add_executor("e2")
@@ -112,5 +112,5 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
             with pytest.raises(NotFound):
                 call(id)
     assert client._masters.call(submission).uid == repeated.uid
-    assert client.cluster_status().jobs == {"Created": 1, "Finished": 2}
+    assert client.cluster_status().jobs == {"waiting": 1, "succeeded": 2}
     assert client.run_command(["true"], id="bad").wait(timeout_s=20).uid > bad.uid

@@ -41,7 +41,7 @@ def test_a_leader_that_differs_from_the_majority_resigns_and_adopts_its_state(
 ):
     cluster = new_cluster(masters=3, executors=1, patches={"m1": OFTEN, "m2": OFTEN, "m3": OFTEN + KEEPS})
     client = cluster.client()
-    assert client.run_command(["true"], id="gone").wait(timeout_s=20).state == "Finished"
+    assert client.run_command(["true"], id="gone").wait(timeout_s=20).state == "succeeded"
     lead(cluster, "m3")
 
     client.delete("gone")
@@ -53,13 +53,13 @@ def test_a_leader_that_differs_from_the_majority_resigns_and_adopts_its_state(
     lead(cluster, "m3")
     with pytest.raises(NotFound):
         client.get("gone")
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=20).state == "succeeded"
 
 
 def test_without_a_majority_nothing_is_replaced_and_scheduling_pauses(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=3, executors=1, patches={"m1": OFTEN, "m2": OFTEN + COUNTS, "m3": OFTEN + KEEPS})
     client = cluster.client()
-    assert client.run_command(["true"], id="gone").wait(timeout_s=20).state == "Finished"
+    assert client.run_command(["true"], id="gone").wait(timeout_s=20).state == "succeeded"
 
     client.delete("gone")
 
@@ -68,5 +68,5 @@ def test_without_a_majority_nothing_is_replaced_and_scheduling_pauses(new_cluste
     assert (status.returncode, "differ since revision" in status.stderr) == (1, True)
     with pytest.raises(OutcomeUnknown):
         client.run_command(["true"], id="paused").wait(timeout_s=3)
-    assert client.get("paused").state == "Created"
+    assert client.get("paused").state == "waiting"
     assert "state_replaced" not in "".join(cluster.log(name) for name in cluster.masters)

@@ -81,7 +81,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     lead(cluster, "m1")
 
     client = cluster.client()
-    assert [client.wait(id, timeout_s=60).state for id in ("plain", "large")] == ["Finished"] * 2
+    assert [client.wait(id, timeout_s=60).state for id in ("plain", "large")] == ["succeeded"] * 2
     assert client.get("large").total == GROUPS
     assert not cluster.crashed()
 
@@ -117,7 +117,7 @@ def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., C
         finally:
             stop.set()
     client = cluster.client()
-    assert {client.wait(id, timeout_s=60).state for id in submitted.result()} == {"Finished"}
+    assert {client.wait(id, timeout_s=60).state for id in submitted.result()} == {"succeeded"}
     assert not cluster.crashed()
 
 

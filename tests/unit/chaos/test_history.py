@@ -8,7 +8,7 @@ def history(*rows):
     return [Operation("job", *row) for row in rows]
 
 
-CREATED, PAUSED, CANCELED = ("c1", "Created"), ("c1", "Paused"), ("c1", "Canceled")
+CREATED, PAUSED, CANCELED = ("c1", "waiting"), ("c1", "paused"), ("c1", "canceled")
 
 
 def test_a_linearizable_history_is_accepted():

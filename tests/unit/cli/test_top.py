@@ -32,14 +32,14 @@ KEYS = [
 
 def job(id: str, uid: int, running: int = 2, **fields: Any) -> JobInfo:
     groups = (GroupProgress("main", 1_000, succeeded=10, failed=1, running=running),)
-    return JobInfo(id, uid, **{"state": "Running", "type": "command", "groups": groups} | fields)
+    return JobInfo(id, uid, **{"state": "running", "type": "command", "groups": groups} | fields)
 
 
 def overview(text: str = "", **fields: Any) -> ClusterOverview:
     problems = tuple(Problem(kind, "e1", "failed", text) for kind in ("job", "executor", "schedule", "new"))
     throughput = Throughput(0, 10_000, (None, 0, 70, 30), (None, 0, 0, 0), None)
     slots, masters = {"used": 3, "free": 1}, (MasterInfo("m1", role="leader"),)
-    numbers = (100_000, problems, (), throughput, {"Running": 2}, {"alive": 1}, slots, 5, MetadataInfo(), text)
+    numbers = (100_000, problems, (), throughput, {"running": 2}, {"alive": 1}, slots, 5, MetadataInfo(), text)
     return replace(ClusterOverview(*numbers, masters=masters, answered_by="m1", stale=False, age_ms=0), **fields)
 
 
@@ -61,8 +61,8 @@ def snapshots(draw: st.DrawFn) -> Snapshot:
     members = (MemberInfo(text, "running", 1, text, error=text),)
     jobs = (
         job(text, 1, 500, waiting=(text,), labels={text: text}, project=text),
-        job("b", 2, type=text, members=members, state="Paused"),
-        job("c", 3, groups=(), state="Failed", error=text),
+        job("b", 2, type=text, members=members, state="paused"),
+        job("c", 3, groups=(), state="failed", error=text),
     )
     executor = ExecutorInfo("u", "e1", text, "alive", slots=0, running=9, trouble=text, capacity={"cpu": 0, text: 1})
     if draw(st.integers(0, 4)) == 0:
@@ -133,7 +133,7 @@ def test_another_job_with_the_same_id_is_not_canceled() -> None:
 
 
 def test_filter_sort_and_rate() -> None:
-    jobs = [job("job-10", 1, labels={"team": "red"}), job("job-9", 2, state="Paused"), job("other", 3)]
+    jobs = [job("job-10", 1, labels={"team": "red"}), job("job-9", 2, state="paused"), job("other", 3)]
     by_id = keys(showing(*jobs), *"/JOB", "enter", *"sssssss")
     assert [line[1:].split()[0] for line in screen(by_id).splitlines() if "job-" in line] == ["job-9", "job-10"]
     assert "other" not in screen(by_id)
@@ -165,7 +165,7 @@ def test_a_log_that_is_scrolled_back_stays_in_place_while_it_grows() -> None:
 
 def test_a_large_cluster_is_read_in_small_parts() -> None:
     client = Mock()
-    client.overview.return_value = overview(jobs={"Running": 100_000}, executors={"alive": 1_000})
+    client.overview.return_value = overview(jobs={"running": 100_000}, executors={"alive": 1_000})
     client.list.side_effect = lambda limit, state: [job(f"j{uid}", uid) for uid in range(limit)]
     assert len(fetch.snapshot(client, executors=False).jobs or ()) == 200
     assert client.list.call_count == 2

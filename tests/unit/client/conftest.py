@@ -102,7 +102,7 @@ class FakeMaster:
                 fail(context, error)
 
     def add_job(self, id: str, total: int, *, group: str = "main") -> None:
-        self.jobs[id] = JobInfo(id, 7, "Running", "python", groups=(GroupProgress(group, total),))
+        self.jobs[id] = JobInfo(id, 7, "running", "python", groups=(GroupProgress(group, total),))
         self.rows[id] = []
 
     def change(self, id: str, **fields: Any) -> JobInfo:
@@ -118,7 +118,7 @@ class FakeMaster:
             rows.append(Ended(**{**usual, "start": start, "stop": stop, "results": results, **fields}))
             self._changed.notify_all()
 
-    def end(self, id: str, state: str = "Finished", **counts: int) -> None:
+    def end(self, id: str, state: str = "succeeded", **counts: int) -> None:
         first, *others = self.jobs[id].groups
         self.change(id, state=state, groups=(replace(first, **counts), *others))
 
@@ -127,7 +127,7 @@ class FakeMaster:
         if id not in self.jobs:
             self.specs[id], self.tokens[id] = request.spec, request.token
             groups = tuple(GroupProgress(group.name, group.count) for group in request.spec.groups)
-            self.jobs[id] = JobInfo(id, len(self.jobs) + 1, "Created", groups=groups)
+            self.jobs[id] = JobInfo(id, len(self.jobs) + 1, "waiting", groups=groups)
         self.enter(request, context)
         assert self.tokens[id] == request.token, "a retry is the same submission"
         return self.jobs[id]
@@ -149,18 +149,18 @@ class FakeMaster:
     def cancel_job(self, request: api.CancelJob, context: Any) -> JobInfo:
         self.enter(request, context)
         self._job(request.id, context)
-        self.end(request.id, "Canceled")
+        self.end(request.id, "canceled")
         return self.jobs[request.id]
 
     def pause_job(self, request: api.PauseJob, context: Any) -> JobInfo:
         self.enter(request, context)
         self._job(request.id, context)
-        return self.change(request.id, state="Paused")
+        return self.change(request.id, state="paused")
 
     def resume_job(self, request: api.ResumeJob, context: Any) -> JobInfo:
         self.enter(request, context)
         self._job(request.id, context)
-        return self.change(request.id, state="Running")
+        return self.change(request.id, state="running")
 
     def delete_job(self, request: api.DeleteJob, context: Any) -> None:
         self._job(request.id, context)

@@ -408,10 +408,10 @@ def test_jobs_are_listed_paused_resumed_and_canceled(client: Client, master: Any
     master.add_job("b", 1)
 
     assert [job.id for job in client.list()] == ["a", "b"]
-    assert client.pause("a").state == "Paused"
-    assert client.resume("a").state == "Running"
-    assert client.cancel("a").state == "Canceled"
-    assert [job.id for job in client.list(state="Running")] == ["b"]
+    assert client.pause("a").state == "paused"
+    assert client.resume("a").state == "running"
+    assert client.cancel("a").state == "canceled"
+    assert [job.id for job in client.list(state="running")] == ["b"]
     assert client.get("a").ended
     with pytest.raises(NotFound, match="there is no job c"):
         client.get("c")
@@ -419,18 +419,18 @@ def test_jobs_are_listed_paused_resumed_and_canceled(client: Client, master: Any
 
 def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after: Any):
     master.add_job("a", 1)
-    after(0.2, lambda: master.end("a", "Failed", failed=1))
+    after(0.2, lambda: master.end("a", "failed", failed=1))
 
     job = client.wait("a", timeout_s=60)
 
-    assert (job.state, job.failed) == ("Failed", 1)
-    assert client.wait("a").state == "Failed"
+    assert (job.state, job.failed) == ("failed", 1)
+    assert client.wait("a").state == "failed"
 
 
 def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client: Client, master: Any):
     master.add_job("a", 3)
 
-    with pytest.raises(OutcomeUnknown, match=r"job a is still Running after 0\.2 s \(0 of 3 tasks have ended\)"):
+    with pytest.raises(OutcomeUnknown, match=r"job a is still running after 0\.2 s \(0 of 3 tasks have ended\)"):
         client.wait("a", timeout_s=0.2)
 
 
@@ -439,7 +439,7 @@ def test_failures_are_listed_without_other_results(client: Client, master: Any):
     master.add_row("a", 0, 10, values(*range(10)))
     master.add_row("a", 10, 30, outcome="failed", error="boom")
     master.change("a", result_rows=2)
-    master.end("a", "Failed")
+    master.end("a", "failed")
 
     failures = client.failures("a", limit=3)
 
@@ -458,7 +458,7 @@ def test_results_are_yielded_in_the_order_of_the_tasks(client: Client, master: A
     master.add_row("a", 3, 5, values("d", "e"))
     after(0.1, lambda: master.add_row("a", 0, 2, values("a", {"b": [1, None]})))
     after(0.2, lambda: master.add_row("a", 2, 3, outcome="failed", error="boom", attempt=3))
-    after(0.3, lambda: master.end("a", "Failed"))
+    after(0.3, lambda: master.end("a", "failed"))
 
     results = list(client.results("a", outcomes=True))
 
@@ -471,7 +471,7 @@ def test_a_failed_task_raises_after_the_results_before_it(client: Client, master
     master.add_job("a", 3)
     master.add_row("a", 0, 1, values(5))
     master.add_row("a", 1, 2, outcome="failed", error="boom")
-    master.end("a", "Failed")
+    master.end("a", "failed")
     results = client.results("a")
 
     assert next(results).value == 5
@@ -530,7 +530,7 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
         TaskInfo(group="main", index=2, state="canceled"),
     ]
     master.add_row("canceled", 1, 2, outcome="failed", error="boom")
-    master.end("canceled", "Canceled", canceled=1)
+    master.end("canceled", "canceled", canceled=1)
 
     assert [result.state for result in client.results("commands", ordered=ordered)] == ["succeeded"] * 3
     states = {result.index: result.state for result in client.results("canceled", ordered=ordered, outcomes=True)}

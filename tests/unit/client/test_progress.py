@@ -13,7 +13,7 @@ from tiflow.views.records import GroupProgress, JobInfo, MemberInfo
 def running(status: dict[str, Any], *workers: MemberInfo, state: str = "running") -> JobInfo:
     members = (MemberInfo("master", state, 1, status=status), *workers)
     groups = (GroupProgress("g", total=2, running=1, waiting=1),)
-    return JobInfo("j", state="Running", type="replicate", groups=groups, members=members)
+    return JobInfo("j", state="running", type="replicate", groups=groups, members=members)
 
 
 def test_messages_are_printed_once_and_lines_become_rare(capsys, monkeypatch: pytest.MonkeyPatch):
@@ -41,10 +41,10 @@ def test_messages_are_printed_once_and_lines_become_rare(capsys, monkeypatch: py
         "waiting: stopped at",
         r"  DROP \u001b[2J",
         "part is retried (attempt 4): KeyError: 'x'",
-        "Running: 250 of 1,000 rows (25%), about 1m20s left; 2 tables",
-        "Running: 1 running, 1 waiting",
+        "running: 250 of 1,000 rows (25%), about 1m20s left; 2 tables",
+        "running: 1 running, 1 waiting",
     ]
-    assert 60 < lines.count("Running: following") < 100
+    assert 60 < lines.count("running: following") < 100
     assert lines.count("waiting: stopped at") == 2
 
 

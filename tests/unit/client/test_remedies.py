@@ -81,7 +81,7 @@ def test_a_build_that_fails_without_an_error_line_keeps_its_reason():
 
 def test_a_build_is_shown_at_once(monkeypatch, capsys):
     monkeypatch.setattr(progress, "PREPARING_S", 0)
-    info = Mock(state="Running", total=1, running=1, ended=False, has_members=False)
+    info = Mock(state="running", total=1, running=1, ended=False, has_members=False)
     info.succeeded = info.failed = info.canceled = info.skipped = 0
 
     progress.follow([info] * 3, lambda: ["executor e1 builds the environment"])

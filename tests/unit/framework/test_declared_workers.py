@@ -137,7 +137,7 @@ def test_a_key_that_is_not_updatable_is_refused_even_if_the_job_master_was_not_a
 
             await job.update({"a": 2, "b": 2})
             job.restart()
-            assert (await job.ended(), "b: cannot change" in job.error) == ("Failed", True)
+            assert (await job.ended(), "b: cannot change" in job.error) == ("failed", True)
 
             await job.update({"a": 2, "b": 1})
             job.restart()

@@ -147,7 +147,7 @@ def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int
         ) as job:
             for _ in range(data.draw(st.integers(0, 6))):
                 await asyncio.sleep(data.draw(st.floats(0, 4)))
-                if job.state != "Running" or len(job.workers) < 2:
+                if job.state != "running" or len(job.workers) < 2:
                     break
                 what = data.draw(st.sampled_from(["worker", "executor", "drain", "pause", "master"]))
                 victim = job.worker(data.draw(st.sampled_from(["part-0", "part-1"])))
@@ -160,8 +160,8 @@ def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int
                         job.drain(victim.executor)
                     case "pause":
                         job.pause()
-                        await job.until(lambda: job.state in ("Paused", "Finished"))
-                        if job.state == "Paused":
+                        await job.until(lambda: job.state in ("paused", "succeeded"))
+                        if job.state == "paused":
                             job.resume()
                     case "master" if job.attempt == 1:
                         job.kill()
@@ -303,7 +303,7 @@ def test_canceled_members_are_killed_after_their_grace_period(takes: float, stop
             await job.until(lambda: "w" in job.workers and job.worker("w").state == "running")
             before = asyncio.get_running_loop().time()
             job.cancel()
-            assert await job.ended() == "Canceled"
+            assert await job.ended() == "canceled"
             assert asyncio.get_running_loop().time() - before <= 5.1
 
     testing.run(scenario())
@@ -315,7 +315,7 @@ def test_a_paused_job_resumes_with_new_attempts():
         async with testing.Job(Count, {"to": 10}) as job:
             await job.until(lambda: job.checkpoints.get("part-0", 0) >= 3)
             job.pause()
-            await job.until(lambda: job.state == "Paused")
+            await job.until(lambda: job.state == "paused")
             await asyncio.sleep(1_000)
             assert job.checkpoints["part-0"] <= 5
             job.resume()
@@ -343,7 +343,7 @@ def test_a_job_master_can_fail_the_job_when_a_worker_has_failed_for_good():
 
     async def scenario() -> None:
         async with testing.Job(Master) as job:
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert job.error == "its job master failed: w: RuntimeError: no luck"
             assert job.worker("w").failures == 3
             assert asyncio.get_running_loop().time() >= 20
@@ -367,7 +367,7 @@ def test_an_invalid_call_fails_the_job_with_an_error_that_names_the_argument(cal
 
     async def scenario() -> None:
         async with testing.Job(Master, retry=RetryPolicy(attempts=1)) as job:
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert text in job.error
 
     testing.run(scenario())
@@ -393,7 +393,7 @@ def test_invalid_statuses_metrics_and_routes_are_rejected(show: Any, text: str):
 
     async def scenario() -> None:
         async with testing.Job(Master, retry=RetryPolicy(attempts=1)) as job:
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert text in job.error
 
     testing.run(scenario())
@@ -402,7 +402,7 @@ def test_invalid_statuses_metrics_and_routes_are_rejected(show: Any, text: str):
 def test_an_invalid_config_fails_the_job_without_a_retry():
     async def scenario() -> None:
         async with testing.Job(Count, {"to": 0}) as job:
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert job.error == "its job master failed: ValueError: to: must be 1 or more"
             assert job.attempt == 1
 

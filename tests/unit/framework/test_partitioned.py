@@ -93,7 +93,7 @@ def test_mistakes_fail_the_job_with_the_reason(config: Any, partitions: Any, ste
 
     async def scenario() -> None:
         async with testing.Job(wrong, config, retry=RetryPolicy(attempts=1)) as job:
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert text in job.error
 
     testing.run(scenario())

@@ -539,7 +539,7 @@ class Recorder:
         ends = tuple(TaskEvent(placement, at, at + 1, "failed", error=str(at), final=True) for at in range(70))
         self.propose(TaskEvents("uid-8", incarnation, ends))
         parts = unarchive_commands(archive_of(state, state.jobs["rows"]), [Saved("small", 1, 2, 3, b"v")])
-        archived = ArchivedJob("rows", uid, "Failed", 1, 2)
+        archived = ArchivedJob("rows", uid, "failed", 1, 2)
         expiry = ExpireArchived(state.expired_total, (archived,))
         removal = [expiry, expiry, ExpireArchived(9, ()), DeleteArchived(replace(archived, expired=True))]
         for commands in (parts, removal):
@@ -593,7 +593,7 @@ class Recorder:
             (
                 replace(
                     main,
-                    cause=Cause("Failed", "cloned", "error", "tick", 1, 2, 3),
+                    cause=Cause("failed", "cloned", "error", "tick", 1, 2, 3),
                     keys_by_item=True,
                 ),
             ),

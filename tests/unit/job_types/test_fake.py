@@ -102,7 +102,7 @@ def test_a_worker_ends_when_it_has_counted_enough_changes(source: FakeSource):
         async with testing.Job(Fake, config) as job:
             source.change(2, times=6)
             await asyncio.sleep(60)
-            assert job.state == "Running"
+            assert job.state == "running"
             assert job.worker("worker-0").status["tick"] == 3, "ticks stop at the target"
             source.change(2)
             assert await job.result() == {"workers": 2, "ended": 2, "tick": 6, "count": 14}
@@ -168,7 +168,7 @@ def test_a_restarted_source_fails_the_job(source: FakeSource):
             source.change(2)
             await job.until(lambda: len(job.workers) == 2 and is_exact(job, source, 2))
             source.store = Source()
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert "was restarted" in job.error
 
     testing.run(scenario())
@@ -181,7 +181,7 @@ def test_a_lost_checkpoint_fails_the_job(source: FakeSource):
             await job.until(lambda: bool(job.workers) and is_exact(job, source, 1))
             job.checkpoints.clear()
             job.kill("worker-0")
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert "are forgotten" in job.error
 
     testing.run(scenario())
@@ -201,7 +201,7 @@ def test_the_job_fails_even_if_the_job_master_missed_the_failure_of_a_worker(
 
     async def scenario() -> None:
         async with testing.Job(Fake, {"worker-count": 2, "target-tick": 5}) as job:
-            assert await job.ended() == "Failed"
+            assert await job.ended() == "failed"
             assert job.error == "its job master failed: worker-0 is failed: bang"
 
     testing.run(scenario())
@@ -268,10 +268,10 @@ def test_counts_are_exact_whatever_fails(data: st.DataObject, seed: int):
             job.resume()
             source.change(workers)
             await job.until(
-                lambda: job.state == "Failed" or (len(job.workers) == workers and is_exact(job, source, workers)),
+                lambda: job.state == "failed" or (len(job.workers) == workers and is_exact(job, source, workers)),
                 within_s=60,
             )
-            if job.state == "Failed":
+            if job.state == "failed":
                 assert "killed by SIGKILL" in job.error, "the job master was killed too often"
 
     with pytest.MonkeyPatch.context() as monkeypatch:

@@ -234,7 +234,7 @@ def test_a_client_gets_only_the_jobs_and_deletions_of_its_projects():
     assert first_message(master, "job:same", 0)["data"] is None
     cluster.apply(SetFormat(FORMAT))
     after = cluster.state.revision
-    cluster.apply(DeleteArchived(ArchivedJob("red:archived", 99, "Finished")))
+    cluster.apply(DeleteArchived(ArchivedJob("red:archived", 99, "succeeded")))
     assert first_message(master, "jobs", after, ("red",))["data"] == [{"deleted_job": "archived"}]
     assert first_message(master, "jobs", after, ("blue",))["data"] is None
 

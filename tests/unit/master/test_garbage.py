@@ -190,5 +190,5 @@ async def test_a_bug_in_the_state_machine_fails_only_the_job_that_causes_it(monk
     await stage.end()
 
     states = {id: job_state(state, state.jobs[id]) for id in "jabc"}
-    assert states == {"j": "Finished", "a": "Failed", "b": "Canceling", "c": "Finished"}
+    assert states == {"j": "succeeded", "a": "failed", "b": "canceling", "c": "succeeded"}
     assert "Internal: TaskEvents: ZeroDivisionError" in state.jobs["b"].failure

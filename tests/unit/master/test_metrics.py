@@ -78,7 +78,7 @@ def test_each_event_counts_once():
         cluster.machine.apply(entry)
 
     assert {name: value for name, value in cluster.scrape().items() if value and "_bucket" not in name} == {
-        'jobs_ended_total{project="default",state="Canceled"}': 1,
+        'jobs_ended_total{project="default",state="canceled"}': 1,
         'tasks_ended_total{outcome="succeeded",project="default"}': 3,
         'tasks_ended_total{outcome="failed",project="default"}': 1,
         'tasks_ended_total{outcome="canceled",project="default"}': 6,

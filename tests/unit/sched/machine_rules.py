@@ -244,7 +244,7 @@ class Rules(Base):
     def retry(self, data: st.DataObject, scope: str) -> None:
         """Retry an ended job, or restart a framework job, twice, like a client that got no reply."""
         ended = [job for job in self.jobs if job.ended_at_ms or job.spec.framework]
-        job = pick(data, [job for job in ended if job_state(self.machine.state, job) != JobState.FINISHED] or ended)
+        job = pick(data, [job for job in ended if job_state(self.machine.state, job) != JobState.SUCCEEDED] or ended)
         groups = [group for group in self.machine.state.groups_of(job) if group.count]
         group, tasks = "", ()
         if scope and groups:

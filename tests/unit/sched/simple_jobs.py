@@ -233,16 +233,16 @@ class ModelJob:
         states = [task.state for task in self.all()]
         running = PLACED in states or RUNNING in states
         if self.done:
-            return JobState.RUNNING if running else JobState.FINISHED
+            return JobState.RUNNING if running else JobState.SUCCEEDED
         if all(state is TaskState.SUCCEEDED for state in states) and not self.open and not self.dropped_failed:
-            return JobState.FINISHED
+            return JobState.SUCCEEDED
         if self.closed:
             return JobState.CANCELING if running else JobState.CANCELED if self.canceled else JobState.FAILED
         if self.paused and self.alive:
             return JobState.PAUSING if running else JobState.PAUSED
         if self.alive:
-            return JobState.CREATED if self.fresh else JobState.RUNNING
-        return JobState.FAILED if TaskState.FAILED in states or self.dropped_failed else JobState.FINISHED
+            return JobState.WAITING if self.fresh else JobState.RUNNING
+        return JobState.FAILED if TaskState.FAILED in states or self.dropped_failed else JobState.SUCCEEDED
 
 
 @dataclass

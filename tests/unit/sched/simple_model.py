@@ -120,11 +120,11 @@ class ReferenceModel:
         schedule, self.unstarted = self.unstarted, None
         if schedule and not (schedule.follow_up in self.jobs and self.jobs[schedule.follow_up].alive):
             spec = schedule.command.spec
-            schedule.follow_up = start(schedule.command.name, "NotStarted", spec.on_failure, spec.project)
+            schedule.follow_up = start(schedule.command.name, "not-started", spec.on_failure, spec.project)
         while ended := [job for job in self.jobs.values() if not job.alive and job.followed is not job.status()]:
             for job in ended:
                 job.followed, spec = job.status(), job.job.spec
-                follow_up = {"Failed": spec.on_failure, "Finished": spec.on_success}.get(job.followed)
+                follow_up = {"failed": spec.on_failure, "succeeded": spec.on_success}.get(job.followed)
                 start(job.job.id, job.followed, follow_up, spec.project)
 
     def _settle(self) -> None:

@@ -119,11 +119,11 @@ def test_a_schedule_shows_and_deletes_its_archived_runs():
         cluster.apply(commands.CancelJob(id))
         prune_all(cluster)
         restart(cluster)
-    cluster.apply(commands.DeleteArchived(ArchivedJob("e", run.uid, "Canceled")))
+    cluster.apply(commands.DeleteArchived(ArchivedJob("e", run.uid, "canceled")))
 
     state = cluster.state
     assert [run.id for run in schedule_info(state, state.schedules["s"]).runs] == ["d", "c"]
-    assert (state.job_counts(), list(state.archived_jobs.uids)) == ({"Canceled": 2}, ["c", "d"])
+    assert (state.job_counts(), list(state.archived_jobs.uids)) == ({"canceled": 2}, ["c", "d"])
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.none() | st.integers(0, 99)), max_size=20))
@@ -164,16 +164,16 @@ def test_the_next_submission_of_a_known_client_is_accepted_with_a_slow_clock():
 
 def test_an_expiry_frees_the_id_and_counts_once_even_if_the_job_is_deleted_later():
     cluster = current_cluster()
-    jobs = tuple(ArchivedJob(id, finished(cluster, id).uid, "Finished") for id in "abc")
+    jobs = tuple(ArchivedJob(id, finished(cluster, id).uid, "succeeded") for id in "abc")
     prune_all(cluster)
     expiry = commands.ExpireArchived(0, jobs[:1])
 
     assert [cluster.apply(expiry), cluster.apply(expiry)] == [1, 0]
     restart(cluster)
 
-    assert (cluster.state.job_counts(), cluster.state.deleted) == ({"Finished": 2}, {})
+    assert (cluster.state.job_counts(), cluster.state.deleted) == ({"succeeded": 2}, {})
     cluster.apply(commands.DeleteArchived(replace(jobs[0], expired=True)))
-    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"Finished": 2}, [jobs[0].uid])
+    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"succeeded": 2}, [jobs[0].uid])
     assert cluster.apply(commands.SubmitJob(JobSpec("a", GROUPS), "other", cluster.now_ms)).uid > jobs[0].uid
 
 
@@ -189,4 +189,4 @@ def test_a_schedule_deletes_a_run_that_has_expired():
             prune_all(cluster)
             cluster.apply(commands.ExpireArchived(0, cluster.state.schedules["s"].archived_runs))
 
-    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"Canceled": 2}, uids[:1])
+    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"canceled": 2}, uids[:1])

@@ -114,7 +114,7 @@ def test_the_resources_of_an_ended_task_can_be_used_again(cluster):
         assert placement.start == start
         cluster.event(placement, "succeeded")
     assert not cluster.state.loads
-    assert cluster.status(job) == "Finished"
+    assert cluster.status(job) == "succeeded"
 
 
 loads = st.dictionaries(st.integers(1, 6), st.integers(1, 4), max_size=4)

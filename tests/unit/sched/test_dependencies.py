@@ -77,7 +77,7 @@ def test_a_group_without_tasks_succeeds_at_once(cluster):
     executor = cluster.register(slots=100)
 
     assert [run(cluster, executor) for _ in range(3)] == [["next"], ["last"], []]
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_a_group_without_tasks_is_skipped_like_any_other(cluster):
@@ -91,7 +91,7 @@ def test_a_group_without_tasks_is_skipped_like_any_other(cluster):
 def test_a_job_without_tasks_is_finished_when_it_is_submitted(cluster):
     job = submit(cluster, ("a",), ("b", "a"), count=0, job_timeout_ms=9)
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
     assert cluster.state.jobs["j"].ended_at_ms
 
 
@@ -102,13 +102,13 @@ def test_a_group_runs_when_all_groups_before_it_have_succeeded(cluster):
     turns = [run(cluster, executor) for _ in range(4)]
 
     assert turns == [["begin"], ["left", "right"], ["end"], []]
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 @pytest.mark.parametrize(
     ("failing", "turns", "status"),
     [
-        ("", [["a"], ["b"], ["last"], [], []], JobState.FINISHED),
+        ("", [["a"], ["b"], ["last"], [], []], JobState.SUCCEEDED),
         ("a", [["a"], ["alarm"], ["page"], ["last"], []], JobState.FAILED),
         ("b", [["a"], ["b"], ["alarm"], ["page"], ["last"]], JobState.FAILED),
     ],
@@ -227,7 +227,7 @@ def test_a_group_waits_for_an_earlier_group_that_runs_again_unless_it_was_releas
 
     assert run(cluster, executor) == ["a", "after_a"]
     assert run(cluster, executor) == ["after_both"]
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 REFUSED = [

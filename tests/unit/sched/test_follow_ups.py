@@ -55,7 +55,7 @@ def test_a_failure_is_reported_although_the_quota_is_full_and_the_job_is_deleted
     follow_up = cluster.state.jobs["j"].follow_up
     cluster.apply(DeleteJob("j"))
 
-    assert causes(cluster) == [Cause("Failed", "j", "task g/0: boom", "", START_MS, START_MS, START_MS)]
+    assert causes(cluster) == [Cause("failed", "j", "task g/0: boom", "", START_MS, START_MS, START_MS)]
     assert (follow_up.id, cluster.state.jobs[follow_up.id].spec.project) == (f"j.on-failure-{follow_up.uid}", "p")
     cluster.apply(CancelJob("other"))
     submit(cluster, id="next", project="p")  # the follow-up does not fill the quota
@@ -85,7 +85,7 @@ def test_each_retry_is_reported_but_not_a_result_that_is_computed_again(cluster)
     cluster.apply(RerunLost(job.uid, 2, 0, missing=True, is_retry=True))
     cluster.event(cluster.place(job, executor, 0, 1, attempt=4), "succeeded", results=KEPT)
 
-    assert [cause.state for cause in causes(cluster)] == ["Failed", "Failed", "Finished"]
+    assert [cause.state for cause in causes(cluster)] == ["failed", "failed", "succeeded"]
 
 
 def test_a_schedule_that_cannot_start_its_job_has_one_active_report(cluster):
@@ -98,7 +98,7 @@ def test_a_schedule_that_cannot_start_its_job_has_one_active_report(cluster):
     assert [fire(1), fire(2)] == [1, 1]
     cluster.apply(CancelJob(cluster.state.schedules["s"].follow_up.id))
     assert fire(3) == 2
-    assert causes(cluster)[0] == Cause("NotStarted", error="failed: no file", schedule="s", ended_at_ms=START_MS)
+    assert causes(cluster)[0] == Cause("not-started", error="failed: no file", schedule="s", ended_at_ms=START_MS)
 
 
 def test_retries_cannot_fill_the_masters_with_follow_ups(cluster):

@@ -89,7 +89,7 @@ def state_of(cluster: Cluster, job: Job, group: str, index: int = 0) -> TaskStat
 
 def test_a_job_is_finished_and_its_workers_are_stopped_when_its_job_master_succeeds(cluster):
     job, executor = submit(cluster), cluster.register(slots=9)
-    assert cluster.status(job) is JobState.CREATED
+    assert cluster.status(job) is JobState.WAITING
     assert list(cluster.state.framework) == [job.uid]
     master = place(cluster, job, executor)
     start(cluster, job)
@@ -104,7 +104,7 @@ def test_a_job_is_finished_and_its_workers_are_stopped_when_its_job_master_succe
     assert plan(cluster.state, cluster.now_ms, {executor.uid: 9}) == []
     cluster.event(running, "failed", 0, 1)
     cluster.event(running, "canceled", 1, 2)
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
     assert cluster.state.jobs["j"].ended_at_ms
     assert not cluster.state.framework
     assert [state_of(cluster, job, "w", index) for index in range(2)] == ["failed", "canceled"]
@@ -124,7 +124,7 @@ def test_a_job_whose_job_master_succeeded_cannot_be_canceled_paused_or_expired_a
     assert cluster.state.jobs["j"] == before
 
     cluster.event(running, "failed")
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_a_job_is_finished_if_its_job_master_succeeds_while_it_is_pausing(cluster):
@@ -138,7 +138,7 @@ def test_a_job_is_finished_if_its_job_master_succeeds_while_it_is_pausing(cluste
 
     assert cluster.status(job) is JobState.RUNNING
     cluster.event(running, "canceled")
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_a_job_fails_with_the_error_of_its_job_master(cluster):
@@ -281,7 +281,7 @@ def test_only_an_active_framework_job_accepts_workers(cluster):
     with pytest.raises(NotFound, match="uid 999"):
         cluster.apply(StartWorkers(999, 1, workers()))
     cluster.apply(CancelJob("j"))
-    with pytest.raises(FailedPrecondition, match="takes no more workers: it is Canceling"):
+    with pytest.raises(FailedPrecondition, match="takes no more workers: it is canceling"):
         start(cluster, job)
     cluster.event(master, "canceled")
     with pytest.raises(FailedPrecondition, match="is not running"):

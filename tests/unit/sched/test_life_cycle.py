@@ -88,7 +88,7 @@ def test_a_copy_of_the_jobs_receives_every_change_of_state(cluster):
     cluster.apply(ResumeJob(job.id))
     record_state()
 
-    assert states == ["Running", "Pausing", "Paused", "Running"]
+    assert states == ["running", "pausing", "paused", "running"]
 
 
 def test_repeated_pause_and_resume_commands_have_no_effect(cluster):
@@ -103,7 +103,7 @@ def test_repeated_pause_and_resume_commands_have_no_effect(cluster):
     resumed = cluster.state.jobs[job.id]
     cluster.apply(ResumeJob(job.id))
     assert cluster.state.jobs[job.id] == resumed
-    assert cluster.status(job) is JobState.CREATED, "no task was ever placed"
+    assert cluster.status(job) is JobState.WAITING, "no task was ever placed"
 
 
 def test_a_pausing_job_ends_if_all_its_tasks_end(cluster):
@@ -113,7 +113,7 @@ def test_a_pausing_job_ends_if_all_its_tasks_end(cluster):
 
     cluster.event(placement, "succeeded", results=KEPT)
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
     cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
     assert cluster.status(job) is JobState.RUNNING, "the end of the job has ended its pause"
@@ -160,7 +160,7 @@ def test_a_job_can_be_canceled_while_it_is_paused_or_waits_for_a_retry(cluster):
     for job in (paused, pausing, waiting):
         cluster.apply(CancelJob(job.id))
 
-    assert [cluster.status(job) for job in (paused, pausing, waiting)] == ["Canceled", "Canceling", "Canceled"]
+    assert [cluster.status(job) for job in (paused, pausing, waiting)] == ["canceled", "canceling", "canceled"]
     cluster.event(running, "canceled")
     assert cluster.status(pausing) is JobState.CANCELED
     for job in (paused, pausing, waiting):

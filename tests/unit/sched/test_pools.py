@@ -47,16 +47,16 @@ def add(
 
 def test_an_open_job_ends_when_it_is_sealed_and_its_tasks_have_ended(cluster):
     job, executor = open_job(cluster), cluster.register()
-    assert cluster.status(job) is JobState.CREATED
+    assert cluster.status(job) is JobState.WAITING
     add(cluster, job, 1)
 
     cluster.event(cluster.place(job, executor, 0, 1), "succeeded")
     assert cluster.status(job) is JobState.RUNNING, "more groups may be added"
     cluster.apply(CloseGroups(job.uid))
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
     assert cluster.state.jobs[job.id].ended_at_ms
-    with pytest.raises(FailedPrecondition, match="takes no more groups: it is Finished"):
+    with pytest.raises(FailedPrecondition, match="takes no more groups: it is succeeded"):
         add(cluster, job, 2, name="late")
 
 
@@ -66,7 +66,7 @@ def test_a_pool_without_groups_ends_when_it_is_sealed(cluster):
     cluster.apply(CloseGroups(job.uid))
     cluster.apply(CloseGroups(job.uid))
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_adding_a_group_again_has_no_effect_even_after_it_was_dropped(cluster):
@@ -130,7 +130,7 @@ def test_a_paused_pool_without_active_tasks_has_not_ended(cluster):
 
     assert cluster.status(job) is JobState.PAUSED
     cluster.apply(CloseGroups(job.uid))
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_the_size_of_a_pool_is_limited(cluster, monkeypatch):
@@ -156,7 +156,7 @@ def test_only_open_jobs_accept_groups(cluster):
     with pytest.raises(FailedPrecondition, match="takes no more groups"):
         add(cluster, job, 1, name="h")
     assert cluster.apply(CloseGroups(job.uid)) is False
-    assert cluster.status(job) is JobState.CREATED
+    assert cluster.status(job) is JobState.WAITING
 
 
 def test_a_canceled_pool_is_canceled_even_if_all_its_tasks_have_succeeded(cluster):
@@ -207,7 +207,7 @@ def test_waiting_tasks_can_be_canceled_while_the_others_run(cluster):
     for placement in cluster.apply(PlaceTasks(tuple(places))):
         cluster.event(placement, "succeeded")
     cluster.apply(CloseGroups(job.uid))
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
     shown = {(row.start, row.stop): row.state for row in tasks(cluster.state, cluster.state.jobs[job.id], 99)}
     assert shown[3, 6] == shown[8, 9] == "canceled"
 
@@ -338,7 +338,7 @@ def test_a_lost_result_fails_the_job_if_on_lost_result_is_fail(cluster):
     assert cluster.task(job)[0] is TaskState.FAILED
     assert cluster.state.jobs["j"].failure == "the result of task 0 of group g was lost (on-lost-result = fail)"
     assert [row.outcome for _, row in results(cluster.state, job.uid, 0, 9)] == ["succeeded", "failed"]
-    assert [event.state for event in cluster.state.events[job.uid].events if event.state] == ["Failed"]
+    assert [event.state for event in cluster.state.events[job.uid].events if event.state] == ["failed"]
 
 
 def test_a_result_in_a_shared_store_survives_its_executor(cluster):

@@ -190,7 +190,7 @@ def test_an_archive_contains_the_arguments_of_a_pool(cluster: Cluster):
     assert second.spec == cluster.state.groups[job.uid, "g2"].spec
     assert third.spec == cluster.state.groups[job.uid, "g3"].spec
     assert results(archive, job.uid, 0, 9) == results(cluster.state, job.uid, 0, 9)
-    assert job_state(archive, archive.jobs["pool"]) == "Finished"
+    assert job_state(archive, archive.jobs["pool"]) == "succeeded"
     assert tasks(archive, archive.jobs["pool"], 9) == tasks(cluster.state, job, 9)
 
 
@@ -209,7 +209,7 @@ def test_an_archive_contains_skipped_groups_and_the_usage_of_tasks(cluster: Clus
 
     kept = archive.jobs["j"]
     first, skipped = archive.groups_of(kept)
-    assert (kept.spec, job_state(archive, kept)) == (spec, "Failed")
+    assert (kept.spec, job_state(archive, kept)) == (spec, "failed")
     assert (first.failed, first.cpu_us, first.memory_bytes) == (2, 70, 9)
     assert skipped.skipped == 4
     assert why_not(kept, skipped, (first, skipped)) == "skipped, because not all tasks of g succeeded"
@@ -241,11 +241,11 @@ class TestHistory:
             ("failures", "2 tasks have failed; last error: error 1"),
             ("failures", "4 tasks have failed; last error: error 3"),
             ("canceling", ""),
-            ("ended", "Canceled: 0 succeeded, 7 failed, 3 canceled"),
+            ("ended", "canceled: 0 succeeded, 7 failed, 3 canceled"),
         ]
         assert [event.revision for event in events] == sorted({event.revision for event in events})
         assert {event.at_ms for event in events} == {START_MS}
-        assert (events[-1].state, events[-1].failed, events[-1].canceled) == ("Canceled", 7, 3)
+        assert (events[-1].state, events[-1].failed, events[-1].canceled) == ("canceled", 7, 3)
 
 
 class TestRestore:

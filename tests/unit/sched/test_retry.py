@@ -26,7 +26,7 @@ def test_failed_tasks_run_again_and_then_the_groups_that_were_skipped(cluster):
     cluster.apply(RetryTasks("j", "t"))
 
     assert [run(cluster, executor) for _ in range(3)] == [["a"], ["b"], []]
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
     assert results(cluster.state, job.uid, 0, 10) == [], "the row of the failure was deleted"
 
 
@@ -118,7 +118,7 @@ def test_the_error_of_an_invalid_retry_names_the_reason(cluster):
             cluster.apply(RetryTasks(*args, **options))
         return str(caught.value)
 
-    assert "job j is Created; retry it when it has ended" in error_of("j", "t")
+    assert "job j is waiting; retry it when it has ended" in error_of("j", "t")
     run(cluster, executor, a="failed")
     assert "group c of job j not found; its groups are a, b" in error_of("j", "t", group="c")
     assert "name the group of the tasks: a, b" in error_of("j", "t", tasks=((0, 1),))

@@ -126,9 +126,9 @@ def test_overlapping_runs_are_skipped_allowed_or_replaced(cluster):
 
     assert second["skip"] is None
     assert note(cluster, "skip") == f"skipped: {first['skip'].id} has not ended"
-    assert cluster.status(first["allow"]) is cluster.status(second["allow"]) is JobState.CREATED
+    assert cluster.status(first["allow"]) is cluster.status(second["allow"]) is JobState.WAITING
     assert cluster.status(first["replace"]) is JobState.CANCELED
-    assert cluster.status(second["replace"]) is JobState.CREATED
+    assert cluster.status(second["replace"]) is JobState.WAITING
     cluster.apply(CancelJob(first["skip"].id))
     assert fire(cluster, "skip") is not None
 
@@ -210,7 +210,7 @@ def test_the_runs_of_a_deleted_schedule_continue_and_its_name_can_be_used_again(
 
     cluster.apply(DeleteSchedule("s"))
 
-    assert cluster.status(job) is JobState.CREATED
+    assert cluster.status(job) is JobState.WAITING
     with pytest.raises(NotFound, match="schedule s not found"):
         cluster.apply(DeleteSchedule("s"))
     new = put(cluster)

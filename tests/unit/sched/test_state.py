@@ -67,7 +67,7 @@ def test_reading_a_lost_result_does_not_change_an_ended_job(cluster, on_lost_res
 
 def test_a_task_whose_result_was_lost_runs_again(cluster):
     job = lost_result(cluster)
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
     cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
 
@@ -84,7 +84,7 @@ def test_a_repeated_rerun_has_no_effect_even_after_the_task_has_succeeded_again(
 
     cluster.apply(RerunLost(job.uid, 0, 0, is_retry=True))
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_a_result_that_is_still_available_is_not_computed_again(cluster):
@@ -97,7 +97,7 @@ def test_a_result_that_is_still_available_is_not_computed_again(cluster):
     cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
     cluster.apply(RerunLost(job.uid, 1, 1, is_retry=True))  # the result is in the row
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_each_result_of_a_row_can_be_lost_once(cluster):
@@ -113,7 +113,7 @@ def test_each_result_of_a_row_can_be_lost_once(cluster):
     for index in (0, 1):
         cluster.apply(RerunLost(job.uid, 0, index, is_retry=True))
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_other_results_that_were_lost_with_the_same_executor_are_computed_again_from_a_row_on(cluster):

@@ -47,7 +47,7 @@ def test_a_file_is_kept_until_the_last_job_that_has_it_is_removed(cluster, remov
     assert not is_garbage(cluster.state, LARGE.file)
     with pytest.raises(NotFound):
         cluster.apply(WriteCheckpoints(old.uid, "", 1, (SMALL,)))
-    cluster.apply(removal(ArchivedJob("old", old.uid, "Canceled")))
+    cluster.apply(removal(ArchivedJob("old", old.uid, "canceled")))
     assert cluster.state.checkpoints == CheckpointTable()
     with pytest.raises(FailedPrecondition, match="was deleted"):
         cluster.apply(WriteCheckpoints(cluster.submit().uid, COPIED, 1, (LARGE,)))

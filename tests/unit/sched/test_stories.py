@@ -367,7 +367,7 @@ def test_a_canceled_job_whose_tasks_have_all_succeeded_is_finished(cluster):
 
     cluster.event(placement, "succeeded")
 
-    assert cluster.status(job) is JobState.FINISHED
+    assert cluster.status(job) is JobState.SUCCEEDED
 
 
 def test_a_canceled_job_ends_when_its_executor_is_lost(cluster):
@@ -403,7 +403,7 @@ def test_canceling_an_ended_job_has_no_effect(cluster):
 
 def test_only_a_job_that_has_ended_can_be_deleted(cluster):
     job = cluster.submit(count=5_000)
-    with pytest.raises(FailedPrecondition, match="j is Created; cancel it"):
+    with pytest.raises(FailedPrecondition, match="j is waiting; cancel it"):
         cluster.apply(DeleteJob("j"))
     cluster.apply(CancelJob("j"))
 
@@ -426,4 +426,4 @@ def test_a_command_for_a_uid_does_not_affect_a_later_job_with_the_same_id(cluste
         cluster.apply(CancelJob("j", first.uid))
     cluster.apply(DeleteJob("j", first.uid))
 
-    assert cluster.status(second) is JobState.CREATED
+    assert cluster.status(second) is JobState.WAITING

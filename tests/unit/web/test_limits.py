@@ -21,7 +21,7 @@ from tiflow.web.route import Call, has_too_many_values
 
 def shown(config: str) -> Any:
     spec = spec_of(EngineJob(type="fake", config=config.encode()))
-    return json.loads(job_view(JobInfo("j", 1, "Created", spec=spec)).config)
+    return json.loads(job_view(JobInfo("j", 1, "waiting", spec=spec)).config)
 
 
 def call_of(query: Any, body: Any = None, **methods: Any) -> Call:
@@ -79,7 +79,7 @@ async def test_each_part_of_results_and_logs_waits_for_its_turn():
     async def stream(request: Any, by: str) -> Any:
         row = SimpleNamespace(row=0, group="g", start=0, stop=999, attempt=1, outcome="failed", error="", results=b"")
         if hasattr(request, "from_row"):
-            yield SimpleNamespace(job=JobInfo("j", 1, "Failed"), rows=[row][request.from_row :])
+            yield SimpleNamespace(job=JobInfo("j", 1, "failed"), rows=[row][request.from_row :])
         else:
             yield b""
 
@@ -121,15 +121,15 @@ async def test_a_body_that_another_site_can_send_is_refused(headers: dict[str, s
 
 def test_the_engine_gives_durations_in_nanoseconds():
     spec = spec_of(EngineJob(type="FakeJob", config=b'{"inject-error-interval": 3000000000}'))
-    config = json.loads(job_view(JobInfo("j", 1, "Created", spec=spec)).config)
+    config = json.loads(job_view(JobInfo("j", 1, "waiting", spec=spec)).config)
     assert config == {"inject-error-interval": "3000ms"}
 
 
 async def test_a_page_with_large_configs_ends_early(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(jobs, "PAGE_BYTES_MAX", 15_000)
     spec = spec_of(EngineJob(type="fake", config=json.dumps({"text": "x" * 10_000}).encode()))
-    page = JobPage(tuple(JobInfo(f"j{uid}", uid, "Created") for uid in (3, 2, 1)))
-    call = call_of(None, ask=AsyncMock(return_value=JobInfo("j", 1, "Created", spec=spec)))
+    page = JobPage(tuple(JobInfo(f"j{uid}", uid, "waiting") for uid in (3, 2, 1)))
+    call = call_of(None, ask=AsyncMock(return_value=JobInfo("j", 1, "waiting", spec=spec)))
 
     page = await jobs._with_specs(call, page)
 

@@ -22,11 +22,11 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, T
 if TYPE_CHECKING:
     from tiflow.views.records import JobInfo
 
-CANCEL = Action("cancel", ("Created", "Running", "Pausing", "Paused"))
-PAUSE = Action("pause", ("Created", "Running"))
-RESUME = Action("resume", ("Pausing", "Paused"))
-RETRY = Action("retry", ("Failed", "Canceled"), default_states=("Failed",))
-DELETE = Action("delete", ("Finished", "Failed", "Canceled"))
+CANCEL = Action("cancel", ("waiting", "running", "pausing", "paused"))
+PAUSE = Action("pause", ("waiting", "running"))
+RESUME = Action("resume", ("pausing", "paused"))
+RETRY = Action("retry", ("failed", "canceled"), default_states=("failed",))
+DELETE = Action("delete", ("succeeded", "failed", "canceled"))
 
 reason_option = click.option("--reason", default="", help="Text for the history of the jobs.")
 
@@ -45,7 +45,7 @@ def cancel(reason: str, **options: Any) -> int:
     """
 
     def outcome(job: "JobInfo") -> str:
-        return _state(job) + "; it had ended, so nothing has changed" * (job.state in ("Finished", "Failed"))
+        return _state(job) + "; it had ended, so nothing has changed" * (job.state in ("succeeded", "failed"))
 
     return select(CANCEL, **options).apply(lambda id, uid: connect().cancel(id, reason=reason, uid=uid), outcome)
 
@@ -56,7 +56,7 @@ def cancel(reason: str, **options: Any) -> int:
 def pause(reason: str, **options: Any) -> int:
     """Pause jobs: start no new tasks. Running tasks finish.
 
-    A job is Pausing while tasks run, then Paused. Its timeouts keep running. The job master and the workers of a
+    A job is pausing while tasks run, then paused. Its timeouts keep running. The job master and the workers of a
     long-running job are stopped, and continue from their checkpoints when the job is resumed.
 
     \b
@@ -81,7 +81,7 @@ def resume(reason: str, **options: Any) -> int:
 
     def change(id: str, uid: int) -> "JobInfo":
         info = connect().resume(id, reason=reason, uid=uid)
-        if info.state in ("Failed", "Canceled"):
+        if info.state in ("failed", "canceled"):
             remedy = "restart" if info.long_running else "retry"
             raise FailedPrecondition(f"job {id} is {info.state}, not paused; `tiflow job {remedy} {id}` continues it")
         return info
@@ -210,7 +210,7 @@ def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
         return job
 
     code = for_each(ids, ended, lambda job: echo(verdict(job)), as_list=as_list)
-    return code or int(not states <= {"Finished"})
+    return code or int(not states <= {"succeeded"})
 
 
 def _state(job: "JobInfo") -> str:

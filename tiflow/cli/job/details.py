@@ -120,7 +120,7 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("progress", status.progress),
             ("error", info.error if failed is None or info.error.strip() not in failed.reason else ""),
             *(_failure_fields(info, failed) if failed else ()),
-            ("see", f"tiflow job logs {info.id}" * (info.durable and info.state == "Failed")),
+            ("see", f"tiflow job logs {info.id}" * (info.durable and info.state == "failed")),
             *(("skipped" if info.ended else "waiting", reason.removeprefix("waits ")) for reason in info.waiting),
             ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
             ("waiting", "unknown without a leader" * (given().is_stale and not info.ended)),

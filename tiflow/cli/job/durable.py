@@ -51,7 +51,7 @@ def start(name: str, words: tuple[str, ...], job_id: str, waits: bool) -> int:
     if not (given().quiet and result.ok):
         echo(verdict(info), err=True)
     if not result.ok:
-        note(f"see `tiflow job logs {info.id}`" if info.state != "Finished" else result.error)
+        note(f"see `tiflow job logs {info.id}`" if info.state != "succeeded" else result.error)
     return int(not result.ok)
 
 

@@ -100,7 +100,7 @@ def _progress(job: "JobInfo") -> str:
 
 def _waits_for(job: "JobInfo") -> str:
     if not job.waiting:  # one request explains only some jobs
-        may_wait = not job.ended if given().is_stale else job.state == "Created"
+        may_wait = not job.ended if given().is_stale else job.state == "waiting"
         return "unknown" if may_wait and job.total else "-"
     if is_wide():
         return job.waiting[0]

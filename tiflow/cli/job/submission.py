@@ -77,16 +77,16 @@ def run(
         with_results = {group.name for group in spec.groups if _has_results(group)}
         if results_file is None:
             _show_results(handle, info, with_results)
-        if info.long_running and info.state == "Failed":  # the verdict has the error, which may be cut
+        if info.long_running and info.state == "failed":  # the verdict has the error, which may be cut
             note(f"output: `tiflow job logs {info.id}`")
         else:
             for line in summary(client, info) if info.failed else ():
                 echo(line, err=True)
         if info.succeeded and not (with_results or info.failed):
             note(f"output: `tiflow job logs {info.id}{' --all' * (info.total > 1)}`")
-    if not given().quiet or info.state != "Finished":
+    if not given().quiet or info.state != "succeeded":
         echo(verdict(info), err=True)
-    return 0 if info.state == "Finished" and "failed" not in states else 1
+    return 0 if info.state == "succeeded" and "failed" not in states else 1
 
 
 @command()
@@ -174,7 +174,7 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
     if change.unchecked:
         echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
-    if remedy := {"Paused": "resume", "Failed": "restart", "Canceled": "restart"}.get(change.state):
+    if remedy := {"paused": "resume", "failed": "restart", "canceled": "restart"}.get(change.state):
         echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
 
 
@@ -242,7 +242,7 @@ def _show_results(handle: "JobHandle", info: "JobInfo", groups: set[str]) -> Non
     results = handle.results(outcomes=True, pickles=False)
     of_groups = (result for result in results if result.group in groups)
     # failed tasks are in the summary; in a finished job, an error says why a result cannot be shown
-    shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok or info.state == "Finished"]
+    shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok or info.state == "succeeded"]
     results.close()
     if shown:
         show_results(handle.client, info.id, shown)

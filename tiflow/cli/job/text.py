@@ -16,7 +16,7 @@ CELL_CHARS = 80
 
 def verdict(info: "JobInfo") -> str:
     if info.long_running:  # its workers come and go, so their number says nothing
-        error = f": {info.error.strip()}" if info.state == "Failed" and info.error else ""
+        error = f": {info.error.strip()}" if info.state == "failed" and info.error else ""
         return f"job {info.id} is {info.state} after {took(info)}{error}"
     if info.durable:
         return f"job {info.id} is {info.state} after {took(info)}" + f": {info.error.strip()}" * bool(info.error)
@@ -31,7 +31,7 @@ def verdict(info: "JobInfo") -> str:
 
 def percent(job: "JobInfo") -> str:
     """Return the share of the tasks that succeeded."""
-    total = job.total - job.skipped * (job.state == "Finished")  # without groups that only run after a failure
+    total = job.total - job.skipped * (job.state == "succeeded")  # without groups that only run after a failure
     return f"{100 * job.succeeded // total}%" if total else "-"
 
 

@@ -31,7 +31,7 @@ PAUSE_S_MIN, PAUSE_S_MAX = 1.0, 4.0
 PAUSE_FACTOR = 20  #: a pause is this much longer than the requests before it, so that a busy master gets fewer
 FEW_EXECUTORS = 50
 #: how many of the newest jobs are read, by state; "": any state
-LIMITS = {"": 50, "Failed": 20, "Paused": 50, "Created": 100, "Pausing": 20, "Canceling": 20, "Running": 200}
+LIMITS = {"": 50, "failed": 20, "paused": 50, "waiting": 100, "pausing": 20, "canceling": 20, "running": 200}
 
 
 def snapshot(client: "Client", *, executors: bool = True, job_id: str = "") -> Snapshot:

@@ -103,7 +103,7 @@ def _work(state: State, overview: Overview) -> list[Line]:
     ]
     counts = [
         [Span("executors ", "dim"), *_counts(overview.executors, ("alive", "draining", "drained", "gone"))],
-        [Span("jobs      ", "dim"), *_counts(overview.jobs, ("Running", "Created", "Paused", "Failed", "Finished"))],
+        [Span("jobs      ", "dim"), *_counts(overview.jobs, ("running", "waiting", "paused", "failed", "succeeded"))],
         [
             Span("failed    ", "dim"),
             Span(f"{plural(failed, 'attempt')} in {minutes} min", "bad" if failed else ""),

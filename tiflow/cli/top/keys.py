@@ -131,8 +131,8 @@ def _on_target(state: State, key: str) -> State:
 
 
 def _ask_about_job(state: State, job: JobInfo, verb: Verb) -> State:
-    paused = job.state in ("Pausing", "Paused")
-    if job.ended or job.state == "Canceling" or (verb != "cancel" and paused != (verb == "resume")):
+    paused = job.state in ("pausing", "paused")
+    if job.ended or job.state == "canceling" or (verb != "cancel" and paused != (verb == "resume")):
         return with_message(state, f"cannot {verb} job {job.id}: it is {job.state}", failed=True)
     running, waiting = plural(job.running, "running task"), job.total - ended_tasks(job) - job.running
     effect = {

@@ -17,14 +17,14 @@ from tiflow.views.records import ExecutorInfo, JobInfo
 BAR_CELLS, NAME_CELLS_MAX = 10, 40
 LAST_CELLS = (0, 0, 0, 20, 20, 20, 40)  #: by `Column.optional`: what such a column has to leave for the last one
 STYLES: dict[str, Style] = {
-    **dict.fromkeys(("Running", "alive"), "good"),
-    **dict.fromkeys(("Created", "Pausing", "Paused", "Canceling", "draining", "drained", "waiting"), "warn"),
+    **dict.fromkeys(("running", "alive"), "good"),
+    **dict.fromkeys(("waiting", "pausing", "paused", "canceling", "draining", "drained", "waiting"), "warn"),
     **dict.fromkeys(
-        ("Failed", "failed", "failing", "unhealthy", "gone", "blocked", "stopped", "lost", "degraded"), "bad"
+        ("failed", "failed", "failing", "unhealthy", "gone", "blocked", "stopped", "lost", "degraded"), "bad"
     ),
-    "Canceled": "dim",
+    "canceled": "dim",
 }
-_ACTIVITY = {"Running": 0, "Canceling": 1, "Pausing": 1, "Created": 2, "Paused": 3}
+_ACTIVITY = {"running": 0, "canceling": 1, "pausing": 1, "waiting": 2, "paused": 3}
 
 
 class Column(NamedTuple):

@@ -640,7 +640,7 @@ class PoolJob:
         self.fetch_left()
         if self._output is not None:
             self._output.finish()
-        self._delete_job = job.state == "Finished"  # keep others for debugging
+        self._delete_job = job.state == "succeeded"  # keep others for debugging
         if open_ or not self._closing:
             self._mark_broken(
                 f"the job of the pool, {self.id}, is {job.state}" + (f": {job.error}" if job.error else "")

@@ -194,13 +194,13 @@ class JobService:
 
     async def _follow_up_info(self, follow_up: FollowUp) -> FollowUpInfo:
         if not follow_up.id:
-            return FollowUpInfo("", "NotStarted", follow_up.refusal)
+            return FollowUpInfo("", "not-started", follow_up.refusal)
         try:
             state, job = await self._context.find(self._context.state, follow_up.id, follow_up.uid)
         except (NotFound, Unavailable) as error:
             return FollowUpInfo(follow_up.id, "Unknown", str(error))
         info = job_info(state, job)
-        reasons = [job.failure, first_error(state, job)] if info.state == "Failed" else []
+        reasons = [job.failure, first_error(state, job)] if info.state == "failed" else []
         if not info.ended:
             reasons = [last_failure(state, job)]
             reasons += [one.summary for one in await self._explain(job)][:1] if self._context.reading_leader else []

@@ -94,7 +94,7 @@ class OverviewService:
         )
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
-        request, warning = api.ListJobs(JOBS_MAX, filter=JobFilter(state=("Failed",))), ""
+        request, warning = api.ListJobs(JOBS_MAX, filter=JobFilter(state=("failed",))), ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
                 page = await list_jobs(state, self._context.archive, request, principal.projects)
@@ -109,7 +109,7 @@ class OverviewService:
 
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
         own = state.summaries(principal.projects)
-        lists = (one.uids.get(name, []) for one in own for name in ("Created", "Running"))
+        lists = (one.uids.get(name, []) for one in own for name in ("waiting", "running"))
         awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
         oldest = {uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own))}
         uids = [*sorted(short := self._without_room(state, principal)), *sorted(oldest - short)]
@@ -157,7 +157,7 @@ def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:
     """Return the jobs that a restore from the metadata database has paused, because they cannot simply continue."""
     if not state.restored_from:
         return []
-    paused = (uid for one in state.summaries(principal.projects) for uid in one.uids.get("Paused", [])[:WALKED_MAX])
+    paused = (uid for one in state.summaries(principal.projects) for uid in one.uids.get("paused", [])[:WALKED_MAX])
     jobs = (state.jobs[state.job_ids[uid]] for uid in paused)
     return [Problem("job", job.id, "stopped", job.restore_note) for job in jobs if job.restore_note]
 

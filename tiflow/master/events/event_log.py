@@ -133,9 +133,9 @@ def _describe(draft: Draft, job: Job, event: JobEvent) -> tuple[str, str]:
     """Return `change` and `message` of the cluster event for an event of a job."""
     if event.kind != "ended":
         return event.kind, event.message
-    if event.state == "Failed" and (error := _error(draft, job)):
+    if event.state == "failed" and (error := _error(draft, job)):
         return "failed", f"{error} ({event.outcomes})"
-    return event.state.lower(), event.outcomes
+    return event.state, event.outcomes
 
 
 def _error(draft: Draft, job: Job) -> str:

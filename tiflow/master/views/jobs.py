@@ -41,7 +41,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         started_at_ms=job.started_at_ms or None,
         ended_at_ms=job.ended_at_ms or None,
         # a job may finish successfully although it has a `failure`
-        error="" if status is JobState.FINISHED else job.failure,
+        error="" if status is JobState.SUCCEEDED else job.failure,
         dropped=GroupProgress(
             total=job.dropped,
             succeeded=job.dropped - job.dropped_failed - job.dropped_canceled,

@@ -38,7 +38,7 @@ class WaitReasons:
         self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]], stalled: Container[int]
     ) -> dict[int, Reason]:
         """Return reasons by uid, for jobs without running tasks, for long-running ones, and for `stalled` ones."""
-        active = (job for job in jobs if job.state in ("Created", "Running"))
+        active = (job for job in jobs if job.state in ("waiting", "running"))
         waiting = [job for job in active if job.long_running or not job.running or job.uid in stalled]
         while self._known and monotonic() - self._known[oldest := next(iter(self._known))].at_s > KEPT_S:
             del self._known[oldest]

@@ -24,7 +24,7 @@ NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id f
 def follow_job(draft: Draft, job: Job) -> Job:
     """Start the follow-up of a job that has ended, and return the job with a reference to it."""
     status = job_state(job, draft.groups_of(job))
-    spec = {JobState.FAILED: job.spec.on_failure, JobState.FINISHED: job.spec.on_success}.get(status)
+    spec = {JobState.FAILED: job.spec.on_failure, JobState.SUCCEEDED: job.spec.on_success}.get(status)
     if spec is None or (job.follow_up and job.follow_up.cause == status):  # it has computed a lost result again
         return job
     schedules = (one.name for one in draft.schedules.values() if one and job.uid in one.runs)
@@ -54,7 +54,7 @@ def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
     if schedule.spec.on_failure is None or (earlier is not None and not earlier.ended_at_ms):
         return schedule
     error = schedule.note[: state.limits.error_chars_max]
-    cause = Cause("NotStarted", error=error, schedule=schedule.name, ended_at_ms=state.wall_ms)
+    cause = Cause("not-started", error=error, schedule=schedule.name, ended_at_ms=state.wall_ms)
     run_key = derive_key(state.origin, schedule.spec.project, "run", schedule.name, schedule.last_at_ms)
     key = derive_key(run_key, cause.state, 1)
     return replace(schedule, follow_up=_start(draft, schedule.spec.on_failure, schedule, cause, key))
@@ -70,7 +70,7 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key
         return FollowUp(cause.state, refusal=refusal)
     name = cause.job_id or cause.schedule
     name = names.key_of(names.project_in(name), names.bare(name)[:NAME_CHARS_MAX])
-    prefix = f"{name}.on-{'success' if cause.state == JobState.FINISHED else 'failure'}-"
+    prefix = f"{name}.on-{'success' if cause.state == JobState.SUCCEEDED else 'failure'}-"
     uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:
         uid += 1

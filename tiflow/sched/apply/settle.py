@@ -40,7 +40,7 @@ def _settle_job(draft: Draft, uid: int) -> None:
         return  # it cannot have ended, and a pool may have a thousand groups to check
     groups = draft.groups_of(job)
     if job.paused and not any(group.running for group in groups):
-        draft.jobs.setdefault(job.id, job)  # a new `mod_revision`, because Pausing has become Paused
+        draft.jobs.setdefault(job.id, job)  # a new `mod_revision`, because pausing has become paused
     if not job.takes_groups and not any(group.running or group.waiting for group in groups):
         if not job.ended_at_ms:
             draft.add_event(uid, _end_event(job, groups))

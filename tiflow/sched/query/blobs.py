@@ -74,7 +74,7 @@ def result_blobs(state: Tables, job: Job) -> dict[int, Blob]:
 def _use(state: Tables, job: Job) -> Use:
     if not job.ended_at_ms:
         return Use.ACTIVE
-    if job.spec.is_pool or job_state(job, state.groups_of(job)) == JobState.FINISHED:
+    if job.spec.is_pool or job_state(job, state.groups_of(job)) == JobState.SUCCEEDED:
         return Use.SPARE
     return Use.RETRY
 

@@ -36,7 +36,7 @@ class JobEvent(Record, frozen=True):
     #: free text: the caller's reason, an error, a warning, the updated keys, or the name of the building executor
     detail: str = ""
     tasks: int = 0  #: submitted, restored, retried: number of tasks that will run
-    state: str = ""  #: ended: Finished, Failed or Canceled
+    state: str = ""  #: ended: succeeded, failed or canceled
     succeeded: int = 0  #: ended: number of tasks with this outcome, as are the next three
     failed: int = 0  #: also for failures: number of tasks that have failed so far
     canceled: int = 0

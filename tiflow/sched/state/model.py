@@ -40,14 +40,14 @@ ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: nu
 
 
 class JobState(StrEnum):
-    CREATED = "Created"  #: no task has been placed yet
-    RUNNING = "Running"
-    PAUSING = "Pausing"  #: no more tasks are placed; some are still running
-    PAUSED = "Paused"  #: no task is running
-    CANCELING = "Canceling"  #: canceled, or failed early; some tasks are still running
-    CANCELED = "Canceled"
-    FINISHED = "Finished"  #: all tasks succeeded, or were skipped; for a framework job: its job master succeeded
-    FAILED = "Failed"  #: all tasks ended and at least one failed, or the job exceeded one of its limits
+    WAITING = "waiting"  #: no task has been placed yet
+    RUNNING = "running"
+    PAUSING = "pausing"  #: no more tasks are placed; some are still running
+    PAUSED = "paused"  #: no task is running
+    CANCELING = "canceling"  #: canceled, or failed early; some tasks are still running
+    CANCELED = "canceled"
+    SUCCEEDED = "succeeded"  #: all tasks succeeded, or were skipped; for a framework job: its job master succeeded
+    FAILED = "failed"  #: all tasks ended and at least one failed, or the job exceeded one of its limits
 
 
 class TaskState(StrEnum):
@@ -62,8 +62,8 @@ class TaskState(StrEnum):
 
 #: Allowed state changes of a job by one command. Tests check them for each command; docs/life-cycle.md draws them.
 JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
-    JobState.CREATED: frozenset(
-        {JobState.RUNNING, JobState.PAUSED, JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
+    JobState.WAITING: frozenset(
+        {JobState.RUNNING, JobState.PAUSED, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}
     ),
     JobState.RUNNING: frozenset(
         {
@@ -71,21 +71,21 @@ JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
             JobState.PAUSED,
             JobState.CANCELING,
             JobState.CANCELED,
-            JobState.FINISHED,
+            JobState.SUCCEEDED,
             JobState.FAILED,
         }
     ),
     JobState.PAUSING: frozenset(
-        {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.FINISHED, JobState.FAILED}
+        {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.SUCCEEDED, JobState.FAILED}
     ),
     JobState.PAUSED: frozenset(
-        {JobState.CREATED, JobState.RUNNING, JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
+        {JobState.WAITING, JobState.RUNNING, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}
     ),
-    JobState.CANCELING: frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED}),
+    JobState.CANCELING: frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}),
     # a job that has ended changes only when a user retries it
-    JobState.CANCELED: frozenset({JobState.CREATED, JobState.RUNNING}),
-    JobState.FINISHED: frozenset({JobState.CREATED, JobState.RUNNING}),
-    JobState.FAILED: frozenset({JobState.CREATED, JobState.RUNNING}),
+    JobState.CANCELED: frozenset({JobState.WAITING, JobState.RUNNING}),
+    JobState.SUCCEEDED: frozenset({JobState.WAITING, JobState.RUNNING}),
+    JobState.FAILED: frozenset({JobState.WAITING, JobState.RUNNING}),
 }
 #: Allowed state changes of a task.
 TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
@@ -99,7 +99,7 @@ TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     TaskState.CANCELED: frozenset({TaskState.WAITING}),
     TaskState.SKIPPED: frozenset({TaskState.WAITING}),
 }
-JOB_TERMINAL = frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED})
+JOB_TERMINAL = frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED})
 
 
 class FollowUp(Record, frozen=True):
@@ -569,10 +569,10 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
     groups = tuple(groups)
     sums = progress(groups)
     if job.done:
-        return JobState.RUNNING if sums.running else JobState.FINISHED
+        return JobState.RUNNING if sums.running else JobState.SUCCEEDED
     whole = job.sealed or not job.spec.open
     if whole and not job.dropped_failed and sums.succeeded == sums.total:
-        return JobState.FINISHED
+        return JobState.SUCCEEDED
     if job.closed and sums.running:
         return JobState.CANCELING
     if job.closed:
@@ -581,11 +581,11 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
         if job.paused:
             return JobState.PAUSING if sums.running else JobState.PAUSED
         return _running_or_created(job, groups)
-    return JobState.FAILED if sums.failed or job.dropped_failed else JobState.FINISHED
+    return JobState.FAILED if sums.failed or job.dropped_failed else JobState.SUCCEEDED
 
 
 def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
-    return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.CREATED
+    return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.WAITING
 
 
 def group_spec(job: Job, group: Group) -> GroupSpec:

@@ -24,7 +24,7 @@ const ICONS = {
   next: "M3 8h10M9.5 4.5 13 8l-3.5 3.5",
 };
 const STATES = {
-  ok: "finished succeeded alive healthy active follower leader",
+  ok: "succeeded alive healthy active follower leader",
   bad: "failed lost unreachable down gone result-lost blocked stopped",
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
@@ -39,7 +39,7 @@ export const Icon = ({ name }) =>
   html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
 
 export function State({ of, children }) {
-  const text = children ?? (of === "Created" ? "Waiting" : capital(of));
+  const text = children ?? capital(of);
   return html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} /><span>${text}</span></span>`;
 }
 

@@ -107,7 +107,7 @@ def test_a_check_is_joined_and_survives_restarts(cluster: Cluster):
     with running(cluster, "replicate", "check", "checks") as check:
         assert check.stderr.readline() == "check 1 is already running\n"
         client.pause("checks")
-        eventually(lambda: client.get("checks").state == "Paused")
+        eventually(lambda: client.get("checks").state == "paused")
         cluster.cli("raft", "transfer", check=True)
         client.resume("checks")
         put(client, "checks", check=CHECKED)

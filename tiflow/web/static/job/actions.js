@@ -9,18 +9,18 @@ import { sendSignal } from "./steps.js";
 
 const NAMES_MAX = 10;
 const ORDERS = [
-  { verb: "Pause", done: "Paused", states: ["Created", "Running"], effect: "No further tasks start." },
-  { verb: "Resume", done: "Resumed", states: ["Paused", "Pausing"], effect: "Waiting tasks may start again." },
+  { verb: "Pause", done: "Paused", states: ["waiting", "running"], effect: "No further tasks start." },
+  { verb: "Resume", done: "Resumed", states: ["paused", "pausing"], effect: "Waiting tasks may start again." },
   {
     verb: "Cancel",
     done: "Canceled",
-    states: ["Created", "Running", "Paused", "Pausing"],
+    states: ["waiting", "running", "paused", "pausing"],
     effect: "Running tasks are stopped, and the others never start.",
   },
   {
     verb: "Delete",
     done: "Deleted",
-    states: ["Finished", "Failed", "Canceled"],
+    states: ["succeeded", "failed", "canceled"],
     effect: "Results, logs and history are removed. This cannot be undone.",
   },
 ];
@@ -133,7 +133,7 @@ function clone(job) {
 
 export function JobActions({ job }) {
   const isPool = job.type === "pool";
-  const canRetry = !isPool && !isLongRunning(job) && ["Failed", "Canceled"].includes(job.state);
+  const canRetry = !isPool && !isLongRunning(job) && ["failed", "canceled"].includes(job.state);
   const takesSignals = isDurable(job) && !job.ended_at_ms;
   return html`
     ${takesSignals && html`<${Action} needs="submitter" text="Signal" onClick=${() => sendSignal(job)} />`}

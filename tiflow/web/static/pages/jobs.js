@@ -13,12 +13,12 @@ const ADDED_MAX = 5; // new rows between two reads; more would move too fast to 
 const REQUESTS_MAX = 10; // per page; each looks at 1,000 jobs
 const STATES = new Map(
   Object.entries({
-    running: ["Running", "Pausing", "Canceling"],
-    waiting: ["Created"],
-    paused: ["Paused"],
-    failed: ["Failed"],
-    canceled: ["Canceled"],
-    finished: ["Finished"],
+    running: ["running", "pausing", "canceling"],
+    waiting: ["waiting"],
+    paused: ["paused"],
+    failed: ["failed"],
+    canceled: ["canceled"],
+    succeeded: ["succeeded"],
   }),
 );
 const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };

@@ -100,10 +100,10 @@ function Work({ throughput, now_ms, tasks_waiting, jobs }) {
   return html`<div class="card">
     <dl class="stats">
       <${Stat} label="Tasks per second" value=${number(tasksPerSecond(throughput, now_ms))}>
-        ${plural(jobs.Running ?? 0, "job")} running
+        ${plural(jobs.running ?? 0, "job")} running
       <//>
       <${Stat} label="Tasks waiting" value=${number(tasks_waiting)}>
-        ${plural(jobs.Created ?? 0, "job")} not started
+        ${plural(jobs.waiting ?? 0, "job")} not started
       <//>
       <${Stat} label="Wait, p95" value=${wait}>under this leader<//>
       <${Stat} label="Attempts failed" value=${ended ? percent(failed, ended) : "–"}>
