@@ -64,10 +64,10 @@ def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cl
 
 def test_final_errors_are_not_retried(cluster: Cluster):
     client = cluster.client()
-    command = client.run_command(["sh", "-c", "exit 3"], retry=RetryPolicy(5, 0.01, final_exit_codes=(3,)))
-    values = RetryPolicy(5, 0.01, final_errors=("ValueError",))
+    command = client.run_command(["sh", "-c", "exit 3"], retry=RetryPolicy(5, 0.01, retry_on=(4,)))
+    values = RetryPolicy(5, 0.01, retry_on=("KeyError",))
     python = client.run_python("marks:fail", ["x"], path=WORK, retry=values)
-    other = client.run_command(["sh", "-c", "exit 4"], retry=RetryPolicy(3, 0.01, final_exit_codes=(3,)))
+    other = client.run_command(["sh", "-c", "exit 4"], retry=RetryPolicy(3, 0.01, retry_on=(4,)))
 
     assert [next(job.results(outcomes=True)).attempt for job in (command, python, other)] == [1, 1, 3]
 

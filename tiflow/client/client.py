@@ -513,11 +513,11 @@ class Client(JobMethods):
             raise InvalidArgument(f"count = {count}: conflicts with items; remove one of them")
         blocks = () if items is None else items_encode(items)
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
-        work = job_file.command(argv, variables, os.fspath(cwd), result, submission.current_directory())
+        work = job_file.command(argv, os.fspath(cwd), result, submission.current_directory())
         submission.check_imported()
         if stdin is not None:
             given["stdin"] = stdin
-        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks)
+        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks, env=dict(variables))
 
     def _upload_for(self, options: dict[str, Any]) -> "Upload":
         return self._new_upload(self._project_for(options) or DEFAULT_PROJECT)

@@ -269,12 +269,7 @@ class _PartitionWorker(Worker):
         """Return the pause of a partition whose step has failed, so that the others continue. Raise the error instead
         if none of them works, or if the retry policy may end the job."""
         retry = self._runtime.about.retry
-        if (
-            not others_work
-            or retry.attempts
-            or isinstance(error, Final)
-            or type(error).__name__ in retry.final_errors
-        ):
+        if not others_work or retry.attempts or isinstance(error, Final) or retry.retry_on:
             raise error
         self.log.error("step_failed", partition=index, exception=traceback_of(error))
         failures = self._failures.get(index, (0, ""))[0] + 1

@@ -18,8 +18,6 @@ NAMES = {
     "retry.backoff_max_s": ("backoff-max", "retry.backoff_max_s"),
     "retry.backoff_multiplier": ("backoff-multiplier", "retry.backoff_multiplier"),
     "retry.backoff_reset_s": ("backoff-reset", "retry.backoff_reset_s"),
-    "retry.final_exit_codes": ("final-exit-codes", "retry.final_exit_codes"),
-    "retry.final_errors": ("final-errors", "retry.final_errors"),
     "deadline_ms": ("deadline", "deadline_s"),
     "slots_max": ("slots", "slots"),
     "tasks_max": ("tasks", "tasks"),

@@ -65,7 +65,7 @@ import glob
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -157,8 +157,7 @@ class GroupFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     backoff_max: str | None = None
     backoff_multiplier: float | None = None
     backoff_reset: str | None = None
-    final_exit_codes: tuple[int, ...] = ()
-    final_errors: tuple[str, ...] = ()
+    retry_on: tuple[int | str, ...] = ()
     timeout: str = "0s"
     grace: str = "5s"
     selectors: tuple[str, ...] = ()
@@ -368,6 +367,7 @@ def _group_spec(file: GroupFile, at: str, work: Work, placement: PlacementFile |
         placement=PlacementPolicy(placement.strategy, placement.spread_over, placement.max_per_executor),
         limits=_limits(file.limits, f"{at}limits."),
         secrets=file.secrets,
+        env=dict(parse_variables(file.env, file.env_vars, f"{at}env-vars")),
     )
 
 
@@ -389,7 +389,6 @@ def _job_master(file: JobFile, at: str, directory: Path | None) -> GroupSpec:
             "items-glob": file.items_glob,
             "items-file": file.items_file,
             "count": file.count,
-            "final-exit-codes": file.final_exit_codes,
             "after": file.after,
             "outputs": file.outputs,
             "name": file.name if file.name != _NAME else "",
@@ -420,8 +419,7 @@ def _retry(file: GroupFile, at: str) -> RetryPolicy:
         backoff_multiplier=file.backoff_multiplier,
         backoff_max_s=seconds("backoff-max", file.backoff_max),
         backoff_reset_s=seconds("backoff-reset", file.backoff_reset),
-        final_exit_codes=file.final_exit_codes,
-        final_errors=file.final_errors,
+        retry_on=file.retry_on,
     )
 
 
@@ -431,9 +429,7 @@ def _work(file: GroupFile, at: str, directory: Path | None) -> Work:
         given = f'type = "{file.type}": is not known' if file.type else "type is missing"
         more = "; for a framework type, write a job file without [[group]]" if file.type else ""
         raise InvalidArgument(f'{at}{given}; write type = "python" or type = "command"{more}')
-    variables = parse_variables(file.env, file.env_vars, f"{at}env-vars")
     if kind == "python":
-        _refuse_others(at, "python", **{"env-vars" if file.env_vars else "env": variables})
         _refuse_others(at, "python", argv=file.argv, cwd=file.cwd, result=file.result)
         if not file.function:
             raise InvalidArgument(
@@ -444,12 +440,10 @@ def _work(file: GroupFile, at: str, directory: Path | None) -> Work:
     _refuse_others(at, "command", function=file.function, path=file.path)
     if not file.argv:
         raise InvalidArgument(f'{at}argv is missing; write the program and its arguments: argv = ["sleep", "1"]')
-    return command(file.argv, variables, file.cwd, file.result, str(directory or "/"))
+    return command(file.argv, file.cwd, file.result, str(directory or "/"))
 
 
-def command(
-    argv: Sequence[str | os.PathLike[str]], env: Mapping[str, str], cwd: str, result: str, directory: str
-) -> Command:
+def command(argv: Sequence[str | os.PathLike[str]], cwd: str, result: str, directory: str) -> Command:
     """Return a command whose program and `cwd`, if they are relative paths, are relative to `directory`."""
 
     def absolute(name: str) -> str:
@@ -459,7 +453,7 @@ def command(
 
     words = [os.fspath(part) for part in argv]
     program = absolute(words[0]) if words and "/" in with_slashes(words[0]) else "".join(words[:1])
-    return Command(argv=(program, *words[1:]), env=dict(env), cwd=absolute(cwd) if cwd else "", result=result)
+    return Command(argv=(program, *words[1:]), cwd=absolute(cwd) if cwd else "", result=result)
 
 
 def _refuse_others(at: str, kind: str, **fields: Any) -> None:

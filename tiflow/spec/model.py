@@ -34,7 +34,7 @@ SELECTORS_MAX = 32  #: selectors per group
 TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot ids
 
 AFTER_PER_JOB_MAX = 1_000  #: entries in all `GroupSpec.after` of a job together
-FINAL_MAX = 100  #: exit codes, and error types, that a retry policy may exclude from retries
+RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
 RETRIES_MAX = 1_000_000_000  #: value of `JobSpec.retries_max`
 DEFAULT_PROJECT = "default"
 CRON_CHARS_MAX = 256
@@ -44,6 +44,7 @@ DAY_S = 86_400
 DAY_MS = DAY_S * 1_000
 CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
+KEEP_WARM_MS = 600_000
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
 INPUTS_MAX = 10_000  #: patterns per group
@@ -76,10 +77,9 @@ class Selector(Record, frozen=True):
 
 
 class Command(Record, frozen=True, tag="command", tag_field="work"):
-    """A program that each task runs. `{index}` and `{item}` are replaced in argv, the values of env, and cwd."""
+    """A program that each task runs. `{index}` and `{item}` are replaced in argv, cwd and `GroupSpec.env`."""
 
     argv: tuple[str, ...]
-    env: dict[str, str] = {}
     cwd: str = ""
     #: with "stdout", the program's output is the result of the task; with "", there is no result
     result: Annotated[str, OneOf(("", "stdout"))] = ""
@@ -163,7 +163,7 @@ class RetryPolicy(Record, frozen=True):
 
     Example::
 
-        tiflow.RetryPolicy(attempts=5, backoff_s=10, final_exit_codes=(2,))
+        tiflow.RetryPolicy(attempts=5, backoff_s=10, retry_on=(75,))
     """
 
     #: attempts per task, including the first one; attempts that were lost with their executor do not count. 0 means
@@ -178,10 +178,9 @@ class RetryPolicy(Record, frozen=True):
     #: run time in seconds after which an attempt counts as healthy. If it fails later, failures are counted from 1
     #: again; 0 means never
     backoff_reset_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
-    #: exit codes of commands that are not retried, with -N for a process that was killed by signal N
-    final_exit_codes: Annotated[tuple[int, ...], Length(0, FINAL_MAX)] = ()
-    #: names of exception types of Python functions that are not retried, for example "KeyError"
-    final_errors: Annotated[tuple[str, ...], Length(0, FINAL_MAX)] = ()
+    #: the only failures that are retried; with (), all are. Commands have exit codes, with -N for signal N. Functions
+    #: have exception types, as "module:QualName" or a bare name; the worker compares them, because it knows subclasses
+    retry_on: Annotated[tuple[int | str, ...], Length(0, RETRY_ON_MAX)] = ()
 
     def allows_retry(self, failures: int) -> bool:
         """Whether a task may start again after this many failures."""
@@ -354,6 +353,13 @@ class GroupSpec(Record, frozen=True):
     #: whether the key of a task depends on its item instead of its index. The masters set it if they have read
     #: distinct items for the run of a schedule, because that run may find more or fewer items after a restore
     keys_by_item: bool = False
+    env: dict[str, str] = {}  #: environment variables; the executor expands `$NAME` in the values
+    setup: str = ""  #: module:function that each worker process calls once, before it imports the code of the tasks
+    #: time for which an idle worker process waits for the next call of its program
+    keep_warm_ms: Annotated[Millis, Between(0, DAY_MS)] = KEEP_WARM_MS
+    isolated: bool = False  #: whether each call runs in a new process
+    #: tasks of the group that may run at the same time; 0 means unlimited
+    concurrency: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
 
     @property
     def has_pages(self) -> bool:

@@ -146,22 +146,24 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     if group.files is not None:
         check_files(group, at)
     if group.secrets:
-        check_secrets(group.secrets, getattr(group.work, "env", {}), f"{at}secrets")
+        check_secrets(group.secrets, group.env, f"{at}secrets")
     if group.packages is not None:
         check_packages(group, group.packages, at)
-    _check_final(group, f"{at}retry.")
+    _check_retry_on(group, f"{at}retry_on")
 
 
 def _check_work(group: GroupSpec, at: str) -> None:
     work = group.work
+    for name in group.env:
+        if not name or "=" in name:
+            raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
+    if group.setup and (len(group.setup) > FUNCTION_CHARS_MAX or not _is_function(group.setup)):
+        raise InvalidField(f"{at}setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:
             raise InvalidField(
                 f"{at}argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
-        for name in work.env:
-            if not name or "=" in name:
-                raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
     elif isinstance(work, Python):
         by_name = not (work.pickled or work.durable)  # a durable one may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
@@ -287,23 +289,19 @@ def check_files(group: GroupSpec, at: str = "") -> None:
             raise InvalidField(f"{at}inputs", "pools and long-running jobs have no items; name the files", pattern)
 
 
-def _check_final(group: GroupSpec, at: str) -> None:
-    codes, errors = group.retry.final_exit_codes, group.retry.final_errors
-    if codes and not isinstance(group.work, Command):
-        reason = "only commands have exit codes; use {other}"
-        raise InvalidField(f"{at}final_exit_codes", reason, other="retry.final_errors")
-    if errors and isinstance(group.work, Command):
-        reason = "only Python functions raise exceptions; use {other}"
-        raise InvalidField(f"{at}final_errors", reason, other="retry.final_exit_codes")
-    for code in codes:
-        if not (1 <= code <= 255 or -64 <= code <= -1):
-            reason = "must be between 1 and 255, or between -64 and -1 for a signal"
-            raise InvalidField(f"{at}final_exit_codes", reason, code)
-    for error in errors:
-        if len(error) > 128 or not error.isidentifier():
-            raise InvalidField(
-                f"{at}final_errors", "must be the name of an exception type, for example ValueError", error
-            )
+def _check_retry_on(group: GroupSpec, key: str) -> None:
+    for entry in group.retry.retry_on:
+        if not isinstance(group.work, Command):
+            if not isinstance(entry, str) or len(entry) > FUNCTION_CHARS_MAX or not _is_exception(entry):
+                reason = "must be an exception type, for example ConnectionError; only commands have exit codes"
+                raise InvalidField(key, reason, entry)
+        elif not isinstance(entry, int):
+            raise InvalidField(key, "must be an exit code; only Python functions raise exceptions", entry)
+        elif not (1 <= entry <= 255 or -64 <= entry <= -1):
+            raise InvalidField(key, "must be between 1 and 255, or between -64 and -1 for a signal", entry)
+
+
+_is_exception = re.compile(r"([\w.]+:[\w.<>]+)|[^\W\d]\w*").fullmatch
 
 
 def _check_framework(spec: JobSpec) -> None:

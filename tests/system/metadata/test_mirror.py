@@ -234,7 +234,7 @@ async def test_executors_keep_the_data_of_the_jobs_that_the_masters_have(master:
 async def test_a_batch_is_limited_by_the_size_of_its_specs(master: Master, url: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(mirror_source, "BATCH_BYTES", 40_000)
     for number in range(10):
-        spec = JobSpec(f"j{number}", (GroupSpec("g", Command(("true",), {"LARGE": "x" * 10_000})),))
+        spec = JobSpec(f"j{number}", (GroupSpec("g", Command(("true",)), env={"LARGE": "x" * 10_000}),))
         master.cluster.apply(SubmitJob(spec, f"t{number}", master.cluster.now_ms))
     async with master.leading(url, writes=False) as archive:
         batch = await archive.mirror._source.batch(archive.mirror.projector.position, ())

@@ -51,7 +51,7 @@ ALLOWED = {
 }
 #: claims that only a master is believed
 FORGED = (FORWARDED, "m1"), (ON_BEHALF, api.encode((named("m1"), "127.0.0.1")))
-GROUP = GroupSpec("main", Command(("true",), {"PASSWORD": "hunter2"}))
+GROUP = GroupSpec("main", Command(("true",)), env={"PASSWORD": "hunter2"})
 
 
 class Callers:

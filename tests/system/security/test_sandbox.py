@@ -223,7 +223,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     }
     argv, env = (sys.executable, site.program, json.dumps(facts)), {"PYTHONPATH": str(Path(__file__).parents[3])}
     for attack in (
-        assignment(6, Command(argv, env), 0, 1),
+        assignment(6, Command(argv), 0, 1, env=env),
         python(7, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts])),
     ):
         (end,) = await site.run(attack)

@@ -200,7 +200,7 @@ def python(placement: int, function: str, stop: int = 1, *, start: int = 0, path
 
 
 def command(placement: int, *argv: str, stop: int = 1, env: Any = None, **fields: Any) -> Any:
-    return assignment(placement, Command(argv, env or {}), 0, stop, **fields)
+    return assignment(placement, Command(argv), 0, stop, env=env or {}, **fields)
 
 
 async def eventually(condition: Callable[[], Any], timeout_s: float = 30.0) -> float:

@@ -76,7 +76,7 @@ async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(star
     leader.assign(
         command(1, "no-such-program"), command(2, "sh", "-c", "kill -TERM $$"),
         command(3, "sleep", "60", timeout_ms=200, grace_ms=60_000),
-        assignment(4, Command(("windows",), {"PATH": ":/bin"}, str(tmp_path)), 0, 1),
+        assignment(4, Command(("windows",), str(tmp_path)), 0, 1, env={"PATH": ":/bin"}),
     )  # fmt: skip
     await leader.until(lambda: len(leader.ends()) == 4)
 

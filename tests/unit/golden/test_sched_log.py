@@ -322,8 +322,17 @@ class Recorder:
         call = Call((b"f",), main=b"m", initializer=b"i")
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
-            GroupSpec("python", python, 4, retry=RetryPolicy(final_errors=("ValueError",)), outputs=("*.txt",)),
-            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
+            GroupSpec(
+                "python",
+                python,
+                4,
+                retry=RetryPolicy(retry_on=("ValueError",)),
+                outputs=("*.txt",),
+                setup="m:g",
+                keep_warm_ms=1,
+                isolated=True,
+            ),
+            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d", concurrency=9),
         )
         return JobSpec(id, groups)
 
@@ -391,9 +400,10 @@ class Recorder:
             GroupSpec("map", Python("m:f", ("/p",)), 300, items, selectors, retry),
             GroupSpec(
                 "reduce",
-                Command(("sh", "-c", "{index}"), {"A": "b"}, "/"),
+                Command(("sh", "-c", "{index}"), "/"),
                 5,
-                retry=replace(retry, final_exit_codes=(7,)) if limited else retry,
+                env={"A": "b"},
+                retry=replace(retry, retry_on=(7,)) if limited else retry,
                 timeout_ms=9,
                 resources={"cpu": 50, "gpu": 1} if limited else {},
                 placement=PlacementPolicy("binpack", "gpu", 3) if number % 4 == 1 else PlacementPolicy(),

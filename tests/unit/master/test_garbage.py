@@ -40,7 +40,7 @@ from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Pyth
 from tiflow.spec.validate import check_job
 
 ITEMS = items_encode(["a", {"k": 1}])
-WORKS = (Command(("echo", "{item}"), {"A": "{index}"}), Python("a:b", ("/x",)), Call((b"f",)))
+WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Call((b"f",)))
 JOBS = [
     JobSpec("j", (GroupSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),)),), open=True) for work in WORKS
 ]

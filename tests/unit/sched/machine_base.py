@@ -50,7 +50,7 @@ policies = st.builds(
     backoff_multiplier=st.sampled_from([1, 1.7]),
     backoff_max_s=st.sampled_from([0, 1.5, 300]),
     backoff_reset_s=st.sampled_from([0, 0, 0.5]),
-    final_exit_codes=st.sampled_from([(), (), (3, -9)]),
+    retry_on=st.sampled_from([(), (), (3, -9)]),
 )
 _ALARM = GroupSpec("alarm", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
 #: the second one ends in the command that starts it, and starts another one
@@ -118,7 +118,7 @@ def workers(name: str, count: int, **fields: Any) -> GroupSpec:
 
 def of_member(retry: RetryPolicy) -> RetryPolicy:
     """Only commands have exit codes."""
-    return replace(retry, final_exit_codes=())
+    return replace(retry, retry_on=())
 
 
 def is_explicit(command: AnyCommand) -> bool:

@@ -61,7 +61,7 @@ from tiflow.sched.state.model import (
     TaskStep,
 )
 from tiflow.spec.follow_ups import all_specs
-from tiflow.spec.model import GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.model import NOT_STARTED, GroupSpec, JobSpec, RetryPolicy
 
 
 def _fits(task: Task, step: TaskStep | None) -> bool:
@@ -660,9 +660,10 @@ class ReferenceModel:
             if policy.backoff_reset_s and event.run_ms >= policy.backoff_reset_s * 1_000:
                 task.failures = 0
             task.failures += 1
-            listed = event.exit_code in policy.final_exit_codes or event.error.split(":")[0] in policy.final_errors
+            exited = event.exit_code not in (0, NOT_STARTED)
+            excluded = exited and policy.retry_on and event.exit_code not in policy.retry_on
             budget = job.job.spec.retries_max
-            final = job.closed or event.final or listed or 0 < policy.attempts <= task.failures
+            final = job.closed or event.final or excluded or 0 < policy.attempts <= task.failures
             if task.revoked:
                 task.move(TaskState.CANCELED)
             elif final or (budget is not None and job.retried >= budget):

@@ -99,7 +99,7 @@ def test_defaults_of_a_job_are_not_encoded():
     """Each value is equal to its default, but another object."""
     retry, limits, placement = (structs.replace(of()) for of in (RetryPolicy, Limits, PlacementPolicy))
     placement = structs.replace(placement, strategy="".join(["spr", "ead"]))
-    work = Command(("true",), {}, "")
+    work = Command(("true",), "")
     group = GroupSpec("g", work, retry=retry, limits=limits, placement=placement, grace_ms=int("5000"))
     spec = JobSpec("j", (group,), project="".join(["def", "ault"]), on_lost_result="".join(["re", "run"]))
 

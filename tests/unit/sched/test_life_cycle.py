@@ -206,18 +206,16 @@ def test_the_loss_of_an_executor_does_not_count_for_retries_max(cluster):
 @pytest.mark.parametrize(
     ("work", "event", "state"),
     [
-        (Command(("x",)), {"exit_code": 3}, TaskState.FAILED),
-        (Command(("x",)), {"exit_code": -9}, TaskState.FAILED),
-        (Command(("x",)), {"exit_code": 4}, TaskState.WAITING),
-        (Python("a:b"), {"error": "KeyError: 'x'"}, TaskState.FAILED),
-        (Python("a:b"), {"error": "KeyError"}, TaskState.FAILED),
-        (Python("a:b"), {"error": "KeyErrors: 1"}, TaskState.WAITING),
-        (Python("a:b"), {"error": "ValueError: KeyError: 1"}, TaskState.WAITING),
+        (Command(("x",)), {"exit_code": 3}, TaskState.WAITING),
+        (Command(("x",)), {"exit_code": -9}, TaskState.WAITING),
+        (Command(("x",)), {"exit_code": 4}, TaskState.FAILED),
+        (Command(("x",)), {"error": "timed out"}, TaskState.WAITING),
+        (Python("a:b"), {"error": "KeyError: 'x'"}, TaskState.WAITING),
+        (Python("a:b"), {"error": "ValueError", "final": True}, TaskState.FAILED),
     ],
 )
-def test_a_failure_that_the_job_lists_as_final_is_not_retried(cluster, work, event, state):
-    final = {"final_exit_codes": (3, -9)} if isinstance(work, Command) else {"final_errors": ("KeyError",)}
-    retry = replace(DEFAULT_RETRY, **final)
+def test_only_the_failures_in_retry_on_are_retried(cluster, work, event, state):
+    retry = replace(DEFAULT_RETRY, retry_on=(3, -9) if isinstance(work, Command) else ("KeyError",))
     job = submit(cluster, work=work, retry=retry)
 
     cluster.event(cluster.place(job, cluster.register(), 0, 1), "failed", **event)

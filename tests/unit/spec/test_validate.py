@@ -35,7 +35,6 @@ texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=
 commands = st.builds(
     Command,
     argv=st.lists(texts.filter(bool), min_size=1, max_size=3).map(tuple),
-    env=st.dictionaries(ids, texts, max_size=2).map(lambda env: dict(sorted(env.items()))),
     cwd=texts,
 )
 pythons = st.builds(
@@ -78,9 +77,9 @@ def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
     work = draw(commands | pythons | pool_calls)
     items = items_encode(draw(st.lists(texts, min_size=isinstance(work, Call), max_size=300)))
     names = (
-        ("final_exit_codes", st.sampled_from([1, 255, -9]))
+        ("retry_on", st.sampled_from([1, 255, -9]))
         if isinstance(work, Command)
-        else ("final_errors", st.sampled_from(["ValueError", "E"]))
+        else ("retry_on", st.sampled_from(["ValueError", "E"]))
     )
     return GroupSpec(
         name=name,
@@ -187,7 +186,7 @@ def of(**changes: object) -> JobSpec:
         (of(work=Command(("a\0b",))), 'argv = "a\\u0000b": contains a NUL'),
         (of(work=Command(("echo", "\udce9"))), 'argv = "\\udce9": is not UTF-8'),
         (of(work=Command(("echo", 1))), "argv = 1: must be a string, not int"),
-        (of(work=Command(("true",), {"A=": "b"})), 'env = "A=": is not a valid name'),
+        (of(env={"A=": "b"}), 'env = "A=": is not a valid name'),
         (of(work=Command(("true",), result="stderr")), 'result = "stderr": must be one of stdout'),
         (of(work=Python("f")), 'function = "f": must be MODULE:FUNCTION'),
         (of(work=Python(":f")), "must be MODULE:FUNCTION"),
@@ -208,7 +207,7 @@ def of(**changes: object) -> JobSpec:
         ),
         (of(retry=RetryPolicy(attempts=-1)), "retry.attempts = -1: must be between 1 and 600"),
         (of(retry=RetryPolicy(backoff_s=-1)), "retry.backoff_s = -1: must be between 0 and 3600"),
-        (of(retry=RetryPolicy(final_errors=("E",))), "retry.final_errors: only Python functions raise exceptions"),
+        (of(retry=RetryPolicy(retry_on=("E",))), "only Python functions raise exceptions"),
         (of(retry=RetryPolicy(attempts=2.5)), "retry.attempts = 2.5: must be a whole number"),  # type: ignore[arg-type]
         (of(resources={"gpu": 0}), "resources.gpu = 0: must be between 1 and 9007199254740992"),
         (of(resources={"a b": 1}), 'resources = "a b": must be 1 to 128 letters'),
@@ -237,7 +236,7 @@ def test_an_error_about_a_job_file_uses_its_keys_and_units():
     for job, message in (
         (of(timeout_ms=31 * 86_400_000), 'timeout = "744h": must be between 0ms and 720h'),
         (of(retry=RetryPolicy(backoff_multiplier=0.5)), "backoff-multiplier = 0.5: must be between 1 and 10"),
-        (of(retry=RetryPolicy(final_errors=("E",))), "only Python functions raise exceptions; use final-exit-codes"),
+        (of(retry=RetryPolicy(retry_on=("E",))), "only Python functions raise exceptions"),
         (JobSpec("j", two), 'group[1].limits.memory = "1MiB": must be between 16MiB and 1024TiB'),
     ):
         with pytest.raises(InvalidField) as refusal:
@@ -257,7 +256,7 @@ def test_all_translated_names_are_those_of_fields():
 
 def test_a_retry_policy_takes_missing_fields_from_another():
     masters = RetryPolicy(9, 2, 2, 60, 180)
-    some = RetryPolicy(backoff_s=0.007, backoff_reset_s=0, final_exit_codes=(2,))
+    some = RetryPolicy(backoff_s=0.007, backoff_reset_s=0, retry_on=(2,))
 
     assert some.with_defaults(masters) == RetryPolicy(9, 0.007, 2, 60, 0, (2,))
     assert RetryPolicy().with_defaults(masters) == masters

@@ -192,14 +192,14 @@ class CannotStart(Exception):
 
 def expand_command(run: Run) -> tuple[list[str], dict[str, str], str]:
     """Return argv, env and cwd of a command, with `{index}` and `{item}` replaced. Raises CannotStart."""
-    work = run.assignment.spec.work
+    work, env = run.assignment.spec.work, run.assignment.spec.env
     assert isinstance(work, Command)
     try:
         text = item_text(run.items[0]) if run.items else str(run.start)
     except ValueError as error:
         raise CannotStart(f"its item {error}") from None
 
-    chars = len(text) * sum(placeholders.count_items(part) for part in (*work.argv, *work.env.values(), work.cwd))
+    chars = len(text) * sum(placeholders.count_items(part) for part in (*work.argv, *env.values(), work.cwd))
     if chars > COMMAND_CHARS_MAX:
         raise CannotStart(f"the command must have at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
 
@@ -212,4 +212,4 @@ def expand_command(run: Run) -> tuple[list[str], dict[str, str], str]:
     def fill(template: str) -> str:
         return placeholders.fill(template, text, run.start)
 
-    return [fill(arg) for arg in work.argv], {k: fill(v) for k, v in work.env.items()}, fill(work.cwd)
+    return [fill(arg) for arg in work.argv], {k: fill(v) for k, v in env.items()}, fill(work.cwd)

@@ -29,8 +29,8 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
         )
         for one in spec.groups
     )
-    if not sees_input:  # the URL of a package may have a password
-        groups = (replace(one, packages=None) for one in groups)
+    if not sees_input:  # a variable or the URL of a package may have a password
+        groups = (replace(one, packages=None, env={}) for one in groups)
     return replace(spec, groups=tuple(groups))
 
 

@@ -156,10 +156,10 @@ def spec_size(spec: JobSpec) -> int:
 
 def group_size(spec: GroupSpec) -> int:
     """Return the approximate size of a spec in bytes: only the fields that can be large."""
-    size = sum(map(len, spec.items))
+    size = sum(map(len, spec.items)) + sum(len(name) + len(value) for name, value in spec.env.items())
     match spec.work:
-        case Command(argv, env):
-            size += sum(map(len, argv)) + sum(len(name) + len(value) for name, value in env.items())
+        case Command(argv):
+            size += sum(map(len, argv))
         case Python(pickled=pickled, main=main, code=code):
             size += len(pickled) + len(main) + len(code)
         case Call(functions, main=main, initializer=initializer):

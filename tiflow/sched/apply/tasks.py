@@ -19,7 +19,7 @@ from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placem
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
-from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, GroupSpec, Millis, RetryPolicy
+from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, Millis, RetryPolicy
 
 
 def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
@@ -442,9 +442,10 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
 
 def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
     """Whether a retry cannot help, according to the executor or the retry policy."""
-    if event.final or (event.exit_code and event.exit_code in spec.retry.final_exit_codes):
+    if event.final:
         return True
-    return bool(spec.retry.final_errors) and event.error.partition(":")[0] in spec.retry.final_errors
+    has_exited = isinstance(spec.work, Command) and event.exit_code not in (0, NOT_STARTED)
+    return has_exited and bool(spec.retry.retry_on) and event.exit_code not in spec.retry.retry_on
 
 
 def _returned(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
