@@ -178,8 +178,8 @@ class RetryPolicy(Record, frozen=True):
     #: run time in seconds after which an attempt counts as healthy. If it fails later, failures are counted from 1
     #: again; 0 means never
     backoff_reset_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
-    #: the only failures that are retried; with (), all are. Commands have exit codes, with -N for signal N. Functions
-    #: have exception types, as "module:QualName" or a bare name; the worker compares them, because it knows subclasses
+    #: the failures that are retried; () means all. Commands have exit codes, with -N for signal N. Functions
+    #: have exception types, as "module:QualName" or a bare name; the worker compares them, as it knows subclasses
     retry_on: Annotated[tuple[int | str, ...], Length(0, RETRY_ON_MAX)] = ()
 
     def allows_retry(self, failures: int) -> bool:
