@@ -53,6 +53,7 @@ __all__ = [
     "FailedPrecondition",
     "Finding",
     "FollowUpInfo",
+    "Future",
     "GroupProgress",
     "Handle",
     "HoldInfo",
@@ -105,7 +106,6 @@ __all__ = [
     "TokenInfo",
     "Unauthenticated",
     "Unavailable",
-    "Workers",
     "__version__",
     "as_completed",
     "cluster",
@@ -118,7 +118,6 @@ __all__ = [
     "task",
     "wait",
     "wait_for_signal",
-    "workers",
 ]
 
 #: names that tasks and job masters use; they are loaded without the client
@@ -126,6 +125,7 @@ _WITHOUT_CLIENT = {
     "Limits": "tiflow.spec.model",
     "PlacementPolicy": "tiflow.spec.model",
     "RetryPolicy": "tiflow.spec.model",
+    "Future": "tiflow.python.future",
     "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",
     "task": "tiflow.sdk.task",

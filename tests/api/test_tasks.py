@@ -19,7 +19,7 @@ import pytest
 import tiflow
 import tiflow.joblib
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tests.support.work.decorated import Counter, add, add_inside, fail
+from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client import connection
 
 LONG_S = 60 * SLOWDOWN
@@ -224,19 +224,6 @@ def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Cluster, m
     assert isinstance(slow.exception(LONG_S), tiflow.BrokenPool | tiflow.TaskFailed)
     eventually(lambda: slow.job._over)
     assert sleep.submit(0).result(LONG_S) is None
-
-
-def test_each_worker_process_makes_its_object_once(connected: tiflow.Cluster):
-    with tiflow.workers(Counter, tiflow.put(10), count=2) as counters:
-        results = tiflow.gather(counters.next.map(range(40)), LONG_S)
-        with pytest.raises(AttributeError, match="Counter has no method 'nxet'"):
-            counters.nxet  # noqa: B018
-
-    pids = {pid for pid, _ in results}
-    assert len(pids) < 20
-    for pid in pids:
-        counts = sorted(count for one, count in results if one == pid)
-        assert counts == list(range(11, 11 + len(counts)))
 
 
 @pytest.mark.tier(2)

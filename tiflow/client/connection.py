@@ -31,7 +31,8 @@ from tiflow.client.target import CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.rpc.own_task import own_task
-from tiflow.sdk.task import Arguments
+from tiflow.client.calls.runner import ClusterRunner
+from tiflow.python.runner import Arguments
 
 T = TypeVar("T")
 
@@ -50,6 +51,7 @@ class Cluster:
     def __init__(self, client: Client, resources: ExitStack, *, is_local: bool) -> None:
         self.client = client  #: for everything else, such as jobs and schedules
         self.is_local = is_local  #: whether the cluster was started for this process, and stops with `close`
+        self.runner = ClusterRunner(self._send)
         self._resources = resources
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
@@ -59,7 +61,7 @@ class Cluster:
         self._pid, self._task = os.getpid(), own_task()
         self._is_of_main_thread = threading.current_thread() is threading.main_thread()
 
-    def _send(self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Arguments) -> list[Any]:
+    def _send(self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Sequence[Arguments]) -> list[Any]:
         """Submit calls to the pool for this function and these `PoolOptions`, and return their futures."""
         options = {"labels": {"function": name_of(function)[:60]}, **options}
         key = repr((sorted(options.items()), current_directory(), sys.path))  # a pool keeps these two as they were

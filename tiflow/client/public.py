@@ -31,14 +31,13 @@ from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
 from tiflow.replay.perform import CurrentStep as CurrentStep
 from tiflow.replay.perform import current_step as current_step
-from tiflow.sdk.task import CallOptions as CallOptions
+from tiflow.client.calls.call_options import CallOptions as CallOptions
 from tiflow.sdk.task import Task as Task
 from tiflow.sdk.task import task as task
 from tiflow.sdk.waiting import as_completed as as_completed
 from tiflow.sdk.waiting import gather as gather
 from tiflow.sdk.waiting import wait as wait
-from tiflow.sdk.workers import Workers as Workers
-from tiflow.sdk.workers import workers as workers
+from tiflow.python.future import Future as Future
 from tiflow.sdk.workflow import DurableOptions as DurableOptions
 from tiflow.sdk.workflow import Job as Job
 from tiflow.sdk.workflow import job as job

@@ -24,6 +24,7 @@ from tiflow.python import hints, json_copy, pickler, running, singletons, versio
 from tiflow.python.encoding import PICKLED, NoJson, Pickled, encode_plain
 from tiflow.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
 from tiflow.spec.failures import TryAgain, cause_of, describe
 from tiflow.spec.model import INLINE_BYTES_MAX
@@ -45,8 +46,8 @@ _OWN_FRAMES = (
     "asyncio.runners",
     "asyncio.base_events",
 )
-_STEP_FRAMES = (__name__, "tiflow.sdk.task", "tiflow.sdk.workflow", "tiflow.replay.")
-_FUNCTIONS = (FunctionType, BuiltinFunctionType)
+_STEP_FRAMES = (__name__, "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")
+_FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
 SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
 _decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
 
@@ -149,10 +150,7 @@ def has_name(function: object) -> bool:
     module = getattr(function, "__module__", None)
     if module is None or module in MAIN_NAMES:
         return False
-    found: object = sys.modules.get(module)
-    for part in getattr(function, "__qualname__", "").split("."):
-        found = getattr(found, part, None)
-    return found is function
+    return find_by_name(function) is function
 
 
 def misfit(python: str, cloudpickle_version: str) -> str:

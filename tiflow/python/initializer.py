@@ -18,17 +18,6 @@ Snapshot: TypeAlias = dict[str, tuple[Any, bytes | None]]
 
 _COMPARED_BY_IDENTITY = (*script.DEFINED, ModuleType, *reducers.LOCAL)
 
-_object: Any = None  #: of `tiflow.workers`; a worker process serves only one job
-
-
-def make_object(kind: Callable[..., object], args: tuple[Any, ...]) -> None:
-    global _object
-    _object = run(kind, *args)
-
-
-def call_method(name: str, /, *args: Any, **kwargs: Any) -> Any:
-    return getattr(_object, name)(*args, **kwargs)
-
 
 def initialize(function: Callable[..., object], args: tuple[Any, ...]) -> None:
     main = vars(sys.modules["__main__"])

@@ -22,6 +22,7 @@ from msgspec import msgpack
 
 from tiflow.python import packing, reducers, script, singletons
 from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.runner import Function
 
 ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent
 SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in all modules, in milliseconds each
@@ -99,6 +100,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(kind, type):
             self._classes.append(obj)
             return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
+        if issubclass(kind, Function):
+            return self._reduce_definition(obj, {}, obj.__reduce__())
         if kind is object:
             if self._is_variable(obj):
                 return singletons.reduce_by_name(obj) or singletons.reduce_once(obj)
@@ -160,7 +163,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _is_constant(kind: type) -> bool:
-    return kind in _CONSTANT or issubclass(kind, type) or kind.__module__.startswith("numpy.dtype")
+    return kind in _CONSTANT or issubclass(kind, type | Function) or kind.__module__.startswith("numpy.dtype")
 
 
 @lru_cache(maxsize=1_024)

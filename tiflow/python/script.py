@@ -24,13 +24,14 @@ from weakref import WeakSet
 from msgspec import Struct, msgpack
 
 from tiflow.python import classes, reducers
+from tiflow.python.runner import Function
 
 #: the first byte of a pickle that refers to objects of the one before it; no pickle begins with it
 CONTINUED = b"\0"
 
-Definition: TypeAlias = FunctionType | type
+Definition: TypeAlias = FunctionType | type | Function
 
-DEFINED = (FunctionType, type, *reducers.TABLE)  #: types of the globals that pickle looks up by name
+DEFINED = (FunctionType, type, Function, *reducers.TABLE)  #: types of the globals that pickle looks up by name
 
 
 class Origin(Struct, array_like=True):

@@ -124,8 +124,10 @@ class PoolFuture(InputFuture):
             with suppress(TimeoutError, CancelledError):
                 super().exception(min(left_s, WAIT_S_MAX))
 
-    def cancel(self) -> bool:
+    def cancel(self, force: bool = False) -> bool:
         """Cancel the call. True means that it never runs, which only the leader knows of a call that was sent."""
+        if force:
+            return self.stop()
         if sys._getframe(1).f_globals.get("__name__") == "asyncio.futures":
             return self._cancel_unless_running()  # asyncio ignores the answer, and its event loop must not wait
         return self.cancelled() or bool(self.job.cancel_waiting([self]))

@@ -15,7 +15,8 @@ from typing import Any
 
 from tiflow.client.display.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
-from tiflow.python import calls, initializer
+from tiflow.python import calls
+from tiflow.python.runner import call_by_name
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
@@ -30,8 +31,8 @@ LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls
 def name_of(function: Callable[..., Any]) -> str:
     """Return the name of a function for the lines of its output."""
     while isinstance(function, partial):
-        if function.func is initializer.call_method:
-            return str(function.args[0])
+        if function.func is call_by_name:
+            return str(function.args[0]).rpartition(":")[2]
         function = function.args[0] if function.func in (calls.call_each, calls.call_with_retries) else function.func
     return str(getattr(function, "__name__", type(function).__name__))
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.base import terminal
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python import calls, packing, pickler
+from tiflow.python import calls, future, packing, pickler
 from tiflow.python.packing import Package
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
@@ -79,7 +79,7 @@ def of_outcome(outcome: bytes | Blob, upload: Upload) -> Handle[Any]:
     return Handle(Package([outcome], kind="outcome"), upload)
 
 
-class InputFuture(Future[Any]):
+class InputFuture(future.Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
     is_input = False  #: whether a call waits for it

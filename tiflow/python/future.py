@@ -1,0 +1,47 @@
+"""The one class of futures that users see. Workers import this module, so it must not load the client or asyncio."""
+
+from collections.abc import Generator
+from concurrent import futures as standard
+from contextlib import suppress
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
+
+
+class Future(standard.Future[T]):
+    """The outcome of a call, or of a signal, that may not be there yet.
+
+    This is a `concurrent.futures.Future` that can also be awaited. If it is passed to a task, the task starts once
+    the future is done, and receives its value.
+    """
+
+    def as_arg(self) -> T:
+        """Return this future, typed as its value, so that a type checker accepts it as the argument of a task."""
+        return cast("T", self)
+
+    def cancel(self, force: bool = False) -> bool:
+        """Cancel the call, and return whether it is canceled. `result` then raises `tiflow.Canceled`.
+
+        Args:
+            force: Also stop the call if it is running. Its `finally` blocks run, and its process is killed after the
+                grace period. Without this, only a call that has not started is canceled.
+        """
+        return super().cancel()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        """Wait for the result in a coroutine."""
+        return self._awaited().__await__()
+
+    async def _awaited(self) -> T:
+        """`asyncio.wrap_future` would hang if the call raises StopIteration."""
+        import asyncio
+
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake(_: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(ended.set)
+
+        self.add_done_callback(wake)
+        await ended.wait()
+        return self.result()

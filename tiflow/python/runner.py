@@ -1,0 +1,213 @@
+"""What `Task` and `Workflow` have in common, and the interface of whatever runs their calls.
+
+A call asks the current runner what to do. While the function of a workflow runs, the runner is the replay of that
+workflow, which records steps. Everywhere else it belongs to the current client, and sends calls to the cluster.
+"""
+
+import functools
+import pkgutil
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
+
+from tiflow.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
+
+WRAPPERS_MAX = 100  #: depth to which decorators and partials are followed
+
+
+class Function:
+    """A function, or its name as ``"module:name"``, with the options that the user has given.
+
+    It stands in for the function: it has the same name, docstring and signature, it becomes a method in a class, and
+    it is pickled by name if it can be imported. Its own fields are slots, so `functools.wraps` does not copy them.
+
+    Attributes:
+        explicit_options: The options that were given. Subclasses check them.
+    """
+
+    __slots__ = ("__dict__", "__weakref__", "_wrapped", "explicit_options")
+    __name__: str
+    __qualname__: str
+
+    def __init__(self, function: Callable[..., Any] | str, options: Mapping[str, Any]) -> None:
+        merged = {**options_of(function), **options}
+        self.explicit_options = {name: value for name, value in merged.items() if value is not None}
+        if isinstance(function, Function):
+            function = function._origin
+        self._wrapped = function  #: another `Function` if this is a copy of that one with other options
+        if isinstance(function, str):
+            self.__module__, _, self.__qualname__ = function.partition(":")
+            self.__name__ = self.__qualname__.rpartition(".")[2]
+            if not all(map(str.isidentifier, (*self.__module__.split("."), *self.__qualname__.split(".")))):
+                raise InvalidArgument(f'function = {function!r:.80}: must be a function, or "module:function"')
+        else:
+            self.__name__ = self.__qualname__ = name_of(function)
+            functools.update_wrapper(self, function, updated=())
+
+    @property
+    def _origin(self) -> "Function":
+        return self._wrapped if isinstance(self._wrapped, Function) else self
+
+    @property
+    def function(self) -> Callable[..., Any] | str:
+        """The undecorated function, or its name."""
+        return self._origin._wrapped
+
+    @property
+    def target(self) -> Callable[..., Any] | str:
+        """What to send to a worker: the object that the module has under the function's name, or else the function.
+
+        A decorated function has lost its name to this object, so it cannot be imported itself.
+        """
+        named = find_by_name(self)
+        if isinstance(named, Function) and named._origin is self._origin:
+            return named
+        return self.function
+
+    def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the undecorated function in this process."""
+        if isinstance(self.function, str):
+            return call_by_name(self.function, *args, **kwargs)
+        return self.function(*args, **kwargs)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.run_here(*args, **kwargs)
+
+    def check_outermost(self) -> None:
+        """Raise TypeError if another decorator is above this one, because the cluster would skip that decorator."""
+        named = find_by_name(self)
+        if named is not self.target and any(layer is self._origin for layer in layers(named)):
+            raise TypeError(
+                f"{self.__name__} has a decorator above the one of tiflow, which the cluster would skip; move that "
+                "decorator below the one of tiflow"
+            )
+
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
+        if instance is None:
+            return self
+        return MethodType(self, instance)  # type: ignore[return-value]
+
+    if not TYPE_CHECKING:  # type checkers must not accept misspelled names
+
+        def __getattr__(self, name: str) -> Any:
+            """Provide the attributes of the function, such as `cache_clear`, and `__code__` for `inspect`."""
+            if name in (*Function.__slots__, "function", "_origin") or isinstance(self._wrapped, str):
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            return getattr(self._wrapped, name)
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        if self.__module__ != "__main__" and find_by_name(self) is self:
+            return self.__qualname__
+        return _new, (type(self),), (self._wrapped, self.explicit_options, vars(self)), None, None, _set_state
+
+    def __repr__(self) -> str:
+        return f"<tiflow.{type(self).__name__} {self.__module__}:{self.__qualname__}>"
+
+
+def _new(kind: type[Function]) -> Function:
+    return object.__new__(kind)
+
+
+def _set_state(made: Function, state: tuple[Any, ...]) -> None:
+    made._wrapped, made.explicit_options, attributes = state
+    vars(made).update(attributes)
+
+
+def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
+    """Return what a worker calls for a function, for its name, or for a task."""
+    if isinstance(function, Function):
+        function = function.target
+    if isinstance(function, str):
+        return functools.partial(call_by_name, function)
+    return function
+
+
+def call_by_name(name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Import the function ``"module:name"``, and call it."""
+    return pkgutil.resolve_name(name)(*args, **kwargs)
+
+
+def find_by_name(function: object) -> object:
+    """Return what the module of a function has under the function's name, or None."""
+    found: object = sys.modules.get(getattr(function, "__module__", None) or "")
+    for part in getattr(function, "__qualname__", "").split("."):
+        found = getattr(found, part, None)
+    return found
+
+
+def layers(function: Any) -> Iterator[Any]:
+    """Yield a callable, and then everything that it wraps as a partial, a bound method or a decorator."""
+    for _ in range(WRAPPERS_MAX):
+        if function is None:
+            return
+        yield function
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif isinstance(function, MethodType):
+            function = function.__func__
+        else:
+            function = getattr(function, "__wrapped__", None)
+
+
+def options_of(function: object) -> Mapping[str, Any]:
+    """Return the options of the task or workflow that a callable is or wraps."""
+    for layer in layers(function):
+        if issubclass(type(layer), Function):
+            return layer.explicit_options  # type: ignore[no-any-return]
+    return {}
+
+
+def name_of(function: object) -> str:
+    """Return the name by which users know a callable."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
+class Runner(Protocol):
+    """Runs the calls of tasks and workflows: on the cluster, or as the steps of a workflow."""
+
+    def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the value of a plain call."""
+
+    def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
+        """Begin calls that end with the caller, and return a `Future` for each one.
+
+        Unless `calls` is a sequence, taking an item runs the user's code, which may change the earlier items or
+        raise an exception.
+        """
+
+    def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Start a job that makes one call and belongs to the cluster, and return the job."""
+
+    def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
+        """Start a job that makes a call for each item, and return the job. Each call also gets `kwargs`."""
+
+    def completed(
+        self, futures: "Sequence[Future[Any]]", timeout_s: float | None, *, needs_all: bool = False
+    ) -> "Iterator[Future[Any]]":
+        """Yield each of the distinct futures once it is done, and raise TimeoutError after `timeout_s`.
+
+        `gather`, `wait` and `as_completed` are built on this method. With `needs_all`, the caller has no use for
+        some of the futures before all are done, so a workflow need not wake up for each one.
+        """
+
+    def sleep(self, duration_ms: int) -> None:
+        """Wait for a duration."""
+
+    def signal(self, name: str) -> Any:
+        """Return a `Future` for the next signal with this name."""
+
+    def put(self, value: object, project: str) -> Any:
+        """Store a value in the cluster, and return a reference to it."""
+
+
+#: the replay, while the function of a workflow runs and none of its steps does
+workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
