@@ -24,7 +24,7 @@ def add(a, b):
     return a + b
 
 
-@tiflow.job
+@tiflow.workflow
 def in_a_row(steps):
     total = 0
     for _ in range(steps):
@@ -32,12 +32,12 @@ def in_a_row(steps):
     return total
 
 
-@tiflow.job
+@tiflow.workflow
 def in_parallel(steps):
     return sum(tiflow.gather(add.map([0] * steps, [1] * steps)))
 
 
-@tiflow.job
+@tiflow.workflow
 def chained(steps):
     total = 0
     for _ in range(steps):
@@ -45,9 +45,9 @@ def chained(steps):
     return total
 
 
-@tiflow.job
+@tiflow.workflow
 def waiter(steps):
-    return in_a_row(steps) + tiflow.wait_for_signal("go")
+    return in_a_row(steps) + tiflow.signal("go").result()
 
 
 def median_ms(action: Callable[[], object], rounds: int = 200) -> float:
@@ -60,16 +60,16 @@ def median_ms(action: Callable[[], object], rounds: int = 200) -> float:
 
 
 def latency(cluster: Cluster, client: tiflow.Client) -> None:
-    job = waiter.submit(0)
+    job = waiter.start(0)
     print(f"a commit, as a client sees it: {median_ms(lambda: job.signal('other')):.1f} ms")
     job.cancel()
     print(f"a plain job of one task: {median_ms(lambda: client.run(add, 1, 2)):.1f} ms")
-    print(f"a job of no steps: {median_ms(lambda: in_a_row.submit(0).result()):.1f} ms")
-    print(f"a job of three steps: {median_ms(lambda: in_a_row.submit(3).result()):.1f} ms (goal: 15)")
+    print(f"a job of no steps: {median_ms(lambda: in_a_row.start(0).result()):.1f} ms")
+    print(f"a job of three steps: {median_ms(lambda: in_a_row.start(3).result()):.1f} ms (goal: 15)")
 
 
-def run(function: tiflow.Job, steps: int) -> int:
-    return function.submit(steps).result()
+def run(function: tiflow.Workflow, steps: int) -> int:
+    return function.start(steps).result()
 
 
 def steps(cluster: Cluster, client: tiflow.Client) -> None:
@@ -86,7 +86,7 @@ def steps(cluster: Cluster, client: tiflow.Client) -> None:
 
 
 def replay(cluster: Cluster, client: tiflow.Client) -> None:
-    job = waiter.submit(count := 10_000)
+    job = waiter.start(count := 10_000)
     eventually(lambda: "signal go" in "".join(job.info().waiting), within_s=300)
     began = time.perf_counter()
     job.signal("go", 0)
@@ -107,7 +107,7 @@ def waiting(cluster: Cluster, client: tiflow.Client) -> None:
     eventually(lambda: not any(executor.running for executor in client.executors()), within_s=600)
     grown = ", ".join(f"{now - then:.0f}" for now, then in zip(resident_mb(), before, strict=True))
     print(f"{WAITING:,} waiting jobs: the masters have grown by {grown} MB (goal: 100)")
-    print(f"a job of three steps beside them: {median_ms(lambda: in_a_row.submit(3).result()):.1f} ms")
+    print(f"a job of three steps beside them: {median_ms(lambda: in_a_row.start(3).result()):.1f} ms")
 
 
 def main() -> None:

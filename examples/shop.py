@@ -1,4 +1,4 @@
-"""An order that survives crashes: see docs/durable-jobs.md. A file stands for bank, warehouse and mail."""
+"""An order that survives crashes: see docs/workflows.md. A file stands for bank, warehouse and mail."""
 
 import time
 
@@ -7,7 +7,7 @@ import tiflow
 
 def book(what):
     """Do something once, as a service does that accepts an idempotency key."""
-    key = tiflow.current_step().key
+    key = tiflow.current().key
     with open("books.txt", "a+") as books:
         books.seek(0)
         if key not in books.read().split():
@@ -38,12 +38,12 @@ def mail(customer, text):
     book(f"mailed {customer}: {text}")
 
 
-@tiflow.job
+@tiflow.workflow
 def order(customer, item):
     payment = charge(customer, 1200)
     try:
         reserve(item)
-        parcel = tiflow.wait_for_signal("shipped", timeout="14d")
+        parcel = tiflow.signal("shipped").result(timeout="14d")
     except (LookupError, TimeoutError) as error:
         refund(payment)
         mail(customer, f"sorry, {error}")

@@ -18,6 +18,6 @@ def load(texts):
     Path("report.txt").write_text("".join(texts))
 
 
-@tiflow.job(cron="30 2 * * *", on_failure="https://chat.example/hook")
+@tiflow.workflow(cron="30 2 * * *", on_failure="https://chat.example/hook")
 def nightly():
     load.submit(transform.map(extract.map(["a", "b", "c"])))

@@ -1,4 +1,4 @@
-"""`tiflow.job` as users see it. `test_durable_faults.py` and the simulator inject faults."""
+"""`tiflow.workflow` as users see it. `test_durable_faults.py` and the simulator inject faults."""
 
 import asyncio
 import concurrent.futures
@@ -39,7 +39,7 @@ def names(log: Path) -> list[str]:
 
 
 def result(function, *args):
-    return run.submit(function, *args).result(timeout_s=LONG_S)
+    return run.start(function, *args).result(timeout_s=LONG_S)
 
 
 def suspended(job: tiflow.JobHandle, reason: str) -> None:
@@ -51,11 +51,11 @@ def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_ste
         print(os.getpid(), file=(log.parent / "pids").open("a"), flush=True)
         first = note(log, "first")
         try:
-            return first, crash_once(log), tiflow.wait_for_signal("go"), tiflow.wait_for_signal("go"), first
+            return first, crash_once(log), tiflow.signal("go").result(), tiflow.signal("go").result(), first
         finally:
             note(log, "finally")
 
-    job = run.submit(order)
+    job = run.start(order)
     suspended(job, "step 3: signal go, at test_durable.py:")
     pids = (log.parent / "pids").read_text().split()
     eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
@@ -82,7 +82,7 @@ def test_a_chain_of_futures_runs_in_the_scheduler_while_the_function_has_no_proc
         parts = same.map([last] * 3)
         return wait_for.submit(tmp_path / "end", note.submit(log, "sum", *parts))
 
-    job = run.submit(chain)
+    job = run.start(chain)
     suspended(job, "for step 26: call wait_for")
     (tmp_path / "gate").touch()
     eventually(lambda: names(log) == ["sum"], within_s=30)
@@ -112,7 +112,7 @@ def test_what_depends_on_timing_is_the_same_in_a_replay(tmp_path: Path):
         slow, fast = wait_for.submit(tmp_path / "gate", "slow"), same.submit("fast")
         seen = [future.result() for future in tiflow.wait([slow, fast], return_when="FIRST_COMPLETED").done]
         seen += [slow.done(), len(tiflow.wait([slow], timeout=0.01).not_done)]
-        for too_early in (lambda: slow.result(0.01), lambda: tiflow.wait_for_signal("never", 0.01)):
+        for too_early in (lambda: slow.result(0.01), lambda: tiflow.signal("never").result(timeout=0.01)):
             with pytest.raises(TimeoutError):
                 too_early()
         tiflow.task(Path.touch)(tmp_path / "gate")
@@ -141,12 +141,12 @@ def test_a_replay_that_differs_fails_and_harms_nothing(log: Path, tmp_path: Path
         note(log, "first")
         try:
             second_time() if (tmp_path / "changed").exists() else same("a")
-            tiflow.wait_for_signal("go")
+            tiflow.signal("go").result()
         except Exception:  # noqa: BLE001
             note(log, "undo")
         return note(log, "last")
 
-    job = run.submit(unsteady)
+    job = run.start(unsteady)
     suspended(job, "signal go")
     (tmp_path / "changed").touch()
     job.signal("go")
@@ -172,7 +172,7 @@ def test_a_retry_repeats_the_failed_steps_of_a_job_and_its_children_unless_it_ha
             note(log, "refund")
         return tiflow.gather([same.submit(fail_unless.submit(log, "input", gate)), run.submit(child)])
 
-    job = run.submit(parent)
+    job = run.start(parent)
     with pytest.raises(LookupError, match="input"):
         job.result(timeout_s=LONG_S)
     assert job.info().error == "LookupError: input"
@@ -205,7 +205,7 @@ def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Clie
         finally:
             note(log, "finally")
 
-    job = run.submit(parent)
+    job = run.start(parent)
     eventually(lambda: names(log), within_s=30)
     job.cancel()
 
@@ -252,10 +252,11 @@ def test_thousands_of_steps_and_more_groups_than_a_job_can_have():
 def test_a_job_keeps_its_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "prices.py").write_text(f"PRICE = 1  # {os.urandom(5_000).hex()}\n")  # too large for the log
     (tmp_path / "kept.py").write_text(
-        "import tiflow, prices\n@tiflow.job\ndef order():\n  tiflow.wait_for_signal('go')\n  return prices.PRICE\n"
+        "import tiflow, prices\n@tiflow.workflow\ndef order():\n"
+        "  tiflow.signal('go').result()\n  return prices.PRICE\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    job = importlib.import_module("kept").order.submit()
+    job = importlib.import_module("kept").order.start()
     del sys.modules["kept"], sys.modules["prices"]
     suspended(job, "signal go")
     (tmp_path / "prices.py").write_text("PRICE = 20\n")
@@ -303,14 +304,14 @@ def test_a_job_can_catch_a_taken_id_and_an_exception_that_has_a_connection():
 
 
 def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tiflow.Client, log: Path, tmp_path: Path):
-    alarm = tiflow.job(lambda event: event["error"])
+    alarm = tiflow.workflow(lambda event: event["error"])
 
     def collect():
         first = same.submit(1)
         last = tiflow.task(lambda _: fail_unless(log, "down", tmp_path / "gate")).submit(first)
         return [same(one.result()) for one in tiflow.as_completed([first, last], timeout=30)]
 
-    job = run.options(on_failure=alarm).submit(collect)
+    job = run.options(on_failure=alarm).start(collect)
     assert job.wait().state == "failed"
     assert client.result(job.info().follow_up.id) == "LookupError: down"
     began_at_ms = job.steps().steps[2].began_at_ms
@@ -322,7 +323,7 @@ def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tifl
 
 
 def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):
-    job = run.options(on_success=tiflow.job(lambda *, channel="ops": channel)).submit(int)
+    job = run.options(on_success=tiflow.workflow(lambda *, channel="ops": channel)).start(int)
     job.wait()
     assert client.result(job.info().follow_up.id) == "ops"
 
@@ -350,7 +351,7 @@ def test_what_a_step_changes_in_its_closure_is_not_compared():
 
 def test_a_job_that_raises_does_not_wait_for_calls_that_need_a_child():
     def job():
-        same.submit(same.submit(run.submit(tiflow.wait_for_signal, "never")))
+        same.submit(same.submit(run.submit(lambda: tiflow.signal("never").result())))
         raise KeyError("out of stock")
 
     with pytest.raises(KeyError, match="out of stock"):
@@ -367,7 +368,7 @@ def test_a_retry_after_a_refund_repeats_no_failure_that_the_job_has_not_seen(log
         finally:
             tiflow.task(lambda: (tmp_path / "refunded").touch())()
 
-    job = run.submit(order)
+    job = run.start(order)
     assert job.wait().state == "failed"
     job.retry()
 
@@ -381,7 +382,7 @@ def test_a_job_that_defines_a_class_is_refused():
             pass
 
     with pytest.raises(TypeError, match="cannot define a class"):
-        tiflow.job(job)
+        tiflow.workflow(job)
 
 
 def in_a_thread():
@@ -394,7 +395,7 @@ def in_a_thread():
     [
         (in_a_thread, "only the thread of a durable job"),
         (lambda: concurrent.futures.wait([same.submit(1)]), "tiflow.wait"),
-        (lambda: tiflow.task(tiflow.wait_for_signal)("go"), "only the function of a job gets signals"),
+        (lambda: tiflow.task(tiflow.signal)("go"), "only a workflow receives signals"),
         (lambda: same.submit(one for one in ()).result(), "cannot pickle 'generator'"),
         (lambda: same.options(secrets={"A": "default/missing"})(1), "step 1, call same at .*missing"),
         (lambda: tiflow.sleep("soon"), 'duration = "soon": is not a duration'),
@@ -408,7 +409,7 @@ def test_a_mistake_in_a_job_is_named(function, message: str):
 
 def test_the_tutorial_shows_the_example():
     code = (REPOSITORY / "examples/shop.py").read_text().split("\n", 2)[2]
-    assert code in (REPOSITORY / "docs/durable-jobs.md").read_text()
+    assert code in (REPOSITORY / "docs/workflows.md").read_text()
 
 
 SCRIPT = """
@@ -424,7 +425,7 @@ class Point:
 def move(point):
     return Point(point.x + bool(PADDING))
 
-@tiflow.job
+@tiflow.workflow
 def walk(point, depth):
     SEEN.append(depth)
     point = move(move.submit(point))
@@ -439,7 +440,7 @@ def refuse():
 with tiflow.cluster():
     error = refuse.submit().exception()
     assert (error.args, error.errno) == ((550, "http", "http"), None), error
-    assert [walk.submit(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2
+    assert [walk.start(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2
 """
 
 

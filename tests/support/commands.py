@@ -24,7 +24,7 @@ FILES = {
     "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nattempts = 1',
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
     "long.toml": 'type = "fake"\n[config]\nworker-count = 1',
-    "asking.py": "import tiflow\n@tiflow.job\ndef ask(name): return tiflow.wait_for_signal(name)",
+    "asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
 }
 
 

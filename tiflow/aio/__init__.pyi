@@ -104,10 +104,8 @@ class Client:
         """Submit a job again, with the same description and items."""
     async def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
         """Store a durable job with its code in the cluster, as a schedule with the name of the function."""
-    async def start(
-        self, name: str, /, *args: Any, id: str = "", kwargs: Mapping[str, Any] | None = None
-    ) -> JobHandle:
-        """Start the newest version of a deployed job. It is not a run of its schedule, which may also be paused."""
+    async def function(self, name: str) -> DeployedFunction:
+        """Return a deployed workflow by its name, for callers that do not have its code."""
     async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value."""
     def map(
@@ -241,7 +239,7 @@ class Client:
     async def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
         """Return the checkpoints of a long-running job."""
     async def signal(self, job: str | JobHandle, name: str, value: object = None) -> None:
-        """Send a value to a durable job, which gets it once from `tiflow.wait_for_signal(name)`, now or later."""
+        """Send a value to a durable job, which gets it once from `tiflow.signal(name).result()`, now or later."""
     async def steps(self, id: str, *, start: int = 1, limit: int = 1000) -> JobSteps:
         """Return the recorded steps of a durable job, and the signals that it has not taken. Loads no pickles."""
     async def result(self, id: str, *, timeout_s: float | None = None) -> Any:

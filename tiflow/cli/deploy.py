@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 )
 @dry_run_option
 def deploy(file: str, project: str, dry_run: bool) -> None:
-    """Deploy the functions of a Python file that have @tiflow.job.
+    """Deploy the functions of a Python file that have @tiflow.workflow.
 
     This imports FILE. Each function becomes a schedule with its name and a copy of the code. With cron=... it starts
     by itself; `tiflow job start` starts it with arguments. Jobs that have started keep their version of the code.
@@ -71,7 +71,7 @@ def _jobs_in(file: str) -> list[Any]:
         if is_own and as_job(value) and found.setdefault(name := name_of(value), value) is not value:
             raise InvalidArgument(f"{file}: two jobs would be deployed as {name}; rename one of the functions")
     if not found:
-        raise InvalidArgument(f"{file}: has no jobs; put @tiflow.job above a function at its top level")
+        raise InvalidArgument(f"{file}: has no jobs; put @tiflow.workflow above a function at its top level")
     return list(found.values())
 
 

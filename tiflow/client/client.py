@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from tiflow.client.shipping import ship as shipping
     from tiflow.client.shipping.refs import Handle
     from tiflow.client.shipping.uploads import Upload
+    from tiflow.client.workflows.deployment import DeployedFunction
     from tiflow.python import reducers
     from tiflow.spec import job_file, sources
 else:  # most commands do not need them
@@ -310,11 +311,11 @@ class Client(JobMethods):
     def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
         """Store a durable job with its code in the cluster, as a schedule with the name of the function.
 
-        With the option `cron` it starts by itself; `start` starts it with arguments. This replaces the previous
+        With the option `cron` it starts by itself; `function` starts it with arguments. This replaces the previous
         version and its settings, but a paused schedule stays paused. Jobs that have started keep their code.
 
         Args:
-            job: A function of `tiflow.job`, or what its method `options` returns.
+            job: A function of `tiflow.workflow`, or what its method `options` returns.
             project: Default: that of the function, or the current project.
             dry_run: Change nothing, and return what would happen.
 
@@ -327,31 +328,17 @@ class Client(JobMethods):
         check_type("project", project, str)
         return deploy(self, job, project, dry_run)
 
-    def start(self, name: str, /, *args: Any, id: str = "", kwargs: Mapping[str, Any] | None = None) -> JobHandle:
-        """Start the newest version of a deployed job. It is not a run of its schedule, which may also be paused.
+    def function(self, name: str) -> "DeployedFunction":
+        """Return a deployed workflow by its name, for callers that do not have its code.
 
         Example::
 
-            print(client.start("order", "book", id="order-42", kwargs={"express": True}).result())
-
-        Args:
-            name: Name of the function.
-            args: Its arguments.
-            id: Id of the new job. Default: a generated one.
-            kwargs: Its keyword arguments.
-
-        Raises:
-            NotFound: No job is deployed under this name.
-            InvalidArgument: An argument cannot be pickled. Arguments that the function refuses fail the job.
-            AlreadyExists, ResourceExhausted: See `submit`.
+            print(client.function("order").options(id="order-42").start("book", express=True).result())
         """
-        from tiflow.client.workflows.deployment import start
+        from tiflow.client.workflows.deployment import DeployedFunction
 
         check_type("name", name, str)
-        check_type("id", id, str)
-        if not isinstance(kwargs, Mapping | None):
-            raise InvalidArgument(f"kwargs = {kwargs!r:.80}: must be a dict")
-        return start(self, name, args, kwargs or {}, id)
+        return DeployedFunction(self, name)
 
     def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value.

@@ -546,7 +546,7 @@ class JobMethods(ClusterMethods):
                 yield update
 
     def signal(self, job: "str | JobHandle", name: str, value: object = None) -> None:
-        """Send a value to a durable job, which gets it once from `tiflow.wait_for_signal(name)`, now or later.
+        """Send a value to a durable job, which gets it once from `tiflow.signal(name).result()`, now or later.
 
         When this returns, the signal is replicated.
 
@@ -603,8 +603,8 @@ class JobMethods(ClusterMethods):
         last: Ended | None = None
         for update in self._watch(id, uid, lambda: position.row):
             job = update.job
-            if job.type != "durable":
-                raise FailedPrecondition(f"job {id} is not a function of @tiflow.job; read its `results`")
+            if job.type != "workflow":
+                raise FailedPrecondition(f"job {id} is not a function of @tiflow.workflow; read its `results`")
             for ended in update.rows:
                 position.row = ended.row + 1
                 if ended.group == MASTER_GROUP and ended.results:

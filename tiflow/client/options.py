@@ -123,7 +123,7 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
         if name == "on_success" and known is PoolOptions and value is not None:
             raise TypeError(
                 "unexpected keyword argument 'on_success': a pool also finishes if its calls or its program raise "
-                "exceptions; use @tiflow.job"
+                "exceptions; use @tiflow.workflow"
             )
         check_name(name, hints)
         if value is not None and name not in _CHECKED_LATER:

@@ -30,7 +30,7 @@ from tiflow.errors import TiflowError as TiflowError
 from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
 from tiflow.replay.perform import CurrentStep as CurrentStep
-from tiflow.replay.perform import current_step as current_step
+from tiflow.replay.perform import current as current
 from tiflow.sdk.task import CallOptions as CallOptions
 from tiflow.sdk.task import Task as Task
 from tiflow.sdk.task import task as task
@@ -40,10 +40,10 @@ from tiflow.sdk.waiting import wait as wait
 from tiflow.sdk.workers import Workers as Workers
 from tiflow.sdk.workers import workers as workers
 from tiflow.sdk.workflow import DurableOptions as DurableOptions
-from tiflow.sdk.workflow import Job as Job
-from tiflow.sdk.workflow import job as job
+from tiflow.sdk.workflow import Workflow as Workflow
+from tiflow.sdk.workflow import signal as signal
 from tiflow.sdk.workflow import sleep as sleep
-from tiflow.sdk.workflow import wait_for_signal as wait_for_signal
+from tiflow.sdk.workflow import workflow as workflow
 from tiflow.security.audit import AuditCheck as AuditCheck
 from tiflow.security.audit import AuditLine as AuditLine
 from tiflow.security.principal import Principal as Principal

@@ -20,7 +20,7 @@ _current: "CurrentStep | None" = None
 
 @dataclass(frozen=True)
 class CurrentStep:
-    """The step that is running, as `tiflow.current_step` returns it."""
+    """The step that is running, as `tiflow.current` returns it."""
 
     job_id: str  #: "" outside of the cluster
     number: int  #: counts the steps of a durable job from 1; 0 elsewhere
@@ -33,7 +33,7 @@ class CurrentStep:
     fence: int = 0
 
 
-def current_step() -> CurrentStep:
+def current() -> CurrentStep:
     """Return the step in which this code runs. A task of an ordinary job counts as one step. Elsewhere, as in a
     test, each call returns a new key."""
     if _current is not None:

@@ -12,7 +12,7 @@ from tiflow.client.options import JobOptions, PoolOptions, checked, group_spec, 
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, pickler
 from tiflow.replay.data import Arguments
-from tiflow.sdk.workflow import Job, as_job
+from tiflow.sdk.workflow import Workflow, as_job
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
 
@@ -57,7 +57,7 @@ def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str,
     )
 
 
-def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Job[..., Any]], JobSpec]) -> dict[str, Any]:
+def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Workflow[..., Any]], JobSpec]) -> dict[str, Any]:
     """Check `JobOptions`, and replace the functions in `on_failure` and `on_success` by their specs."""
     jobs = {key: job for key in ("on_failure", "on_success") if (job := as_job(options.get(key)))}
     return checked({**options, **{key: spec_of(job) for key, job in jobs.items()}}, JobOptions)

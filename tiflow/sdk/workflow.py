@@ -1,4 +1,4 @@
-"""The decorator `tiflow.job`, and what its functions can wait for."""
+"""The decorator `tiflow.workflow`, and what its functions can wait for."""
 
 import functools
 import inspect
@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from tiflow.base.values import parse_duration_ms
 from tiflow.client.options import FollowUp, check_name
@@ -28,7 +28,7 @@ _OWN_OPTIONS = ("id", "labels", "on_failure", "on_success")
 
 
 class DurableOptions(TypedDict, total=False):
-    """Options of `tiflow.job` and `Job.options`. Each one is optional, and None restores its default."""
+    """Options of `tiflow.workflow` and `Workflow.options`. Each one is optional, and None restores its default."""
 
     id: str | None  #: job id, by which it gets signals; a second job with it is refused. By default a generated one
     cron: str | None  #: when it starts after `tiflow deploy`; with the next four as in `Schedules.create`
@@ -37,7 +37,7 @@ class DurableOptions(TypedDict, total=False):
     missed: str | None
     keep: int | None
     timeout: float | str | None  #: time limit for the whole job, in seconds or as in ``"2h"``; at most 30 days
-    #: as in `CommonOptions`, or another function of `tiflow.job`; if that has a parameter, it gets the event
+    #: as in `CommonOptions`, or another function of `tiflow.workflow`; if that has a parameter, it gets the event
     on_failure: FollowUp | Callable[..., Any] | None
     on_success: FollowUp | Callable[..., Any] | None  #: the same for a job that has finished
     labels: Mapping[str, str] | None  #: as in `CommonOptions`, like the following ones
@@ -54,8 +54,8 @@ class DurableOptions(TypedDict, total=False):
     limits: Limits | None
 
 
-class Job(Generic[P, T]):
-    """A function that can run as a durable job, as `tiflow.job` returns it."""
+class Workflow(Generic[P, T]):
+    """A function that can run as a durable job, as `tiflow.workflow` returns it."""
 
     def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
         self._function = function
@@ -68,26 +68,24 @@ class Job(Generic[P, T]):
         """Run the function in this process. Options have no effect. In another job, it takes steps for that one."""
         return self._function(*args, **kwargs)
 
-    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "JobHandle":
-        """Start a job on the current cluster. From then on it does not need this process.
-
-        In another job, this is a step of that one, and returns a future like those of tasks.
-
-        Raises:
-            FailedPrecondition: `tiflow.cluster` was not called.
-            InvalidArgument: An option is invalid, or an argument cannot be pickled.
-            AlreadyExists: Another job has the same `id`.
-        """
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "JobHandle":
+        """Start a job on the current cluster. From then on it does not need this process."""
         if running.job is not None:
-            return cast("JobHandle", running.job.start(self._function, self._job_options(), args, kwargs))
+            raise FailedPrecondition("a workflow cannot use `start`; use `submit` to start a child")
         from tiflow.client.connection import current
         from tiflow.client.workflows.submission import submit
 
         return submit(current().client, self, args, kwargs)
 
-    def options(self, **options: Unpack[DurableOptions]) -> "Job[P, T]":
-        """Return the same function with other options, as in ``order.options(id="order-42").submit(42)``."""
-        return Job(self._function, self._options | options)
+    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
+        """In another workflow, start this workflow as a child and return its future."""
+        if running.job is None:
+            raise FailedPrecondition("only a workflow can submit another workflow; use `start`")
+        return running.job.start(self._function, self._job_options(), args, kwargs)
+
+    def options(self, **options: Unpack[DurableOptions]) -> "Workflow[P, T]":
+        """Return the same function with other options, as in ``order.options(id="order-42").start(42)``."""
+        return Workflow(self._function, self._options | options)
 
     def _job_options(self) -> dict[str, Any]:
         """Return `JobOptions`."""
@@ -99,25 +97,25 @@ class Job(Generic[P, T]):
 
 
 @overload
-def job(function: Callable[P, T], /, **options: Unpack[DurableOptions]) -> Job[P, T]: ...
+def workflow(function: Callable[P, T], /, **options: Unpack[DurableOptions]) -> Workflow[P, T]: ...
 @overload
-def job(**options: Unpack[DurableOptions]) -> Callable[[Callable[P, T]], Job[P, T]]: ...
-def job(function: Callable[..., Any] | None = None, /, **options: Unpack[DurableOptions]) -> Any:
-    """Make a function a durable job, with the methods `submit` and `options` of `Job`. Calling it still runs it here.
+def workflow(**options: Unpack[DurableOptions]) -> Callable[[Callable[P, T]], Workflow[P, T]]: ...
+def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[DurableOptions]) -> Any:
+    """Make a function a durable job, with the methods `submit` and `options` of `Workflow`. Calling it still runs it here.
 
     The cluster records the outcome of each task that the job calls or submits. After a crash or a wait, the function
     runs again from its top, and gets the recorded outcomes instead. So it must take the same steps each time.
 
     Example::
 
-        @tiflow.job
+        @tiflow.workflow
         def order(item):
             payment = charge(item)
             tiflow.sleep("3d")
             send_mail(payment)
 
         with tiflow.cluster():
-            order.submit("book")
+            order.start("book")
 
     Args:
         function: A function without `async` and `yield`. Other decorators belong below this one.
@@ -128,9 +126,9 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[Durable
         InvalidArgument: An option is invalid. Some are only checked by `submit`.
     """
     if function is None:
-        return functools.partial(job, **options)
+        return functools.partial(workflow, **options)
     if not inspect.isfunction(function):
-        raise TypeError(f"tiflow.job needs a function, got {function!r:.80}; options have names, as in cron=...")
+        raise TypeError(f"tiflow.workflow needs a function, got {function!r:.80}; options have names, as in cron=...")
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
         raise TypeError(
             f"{function.__name__}: a job cannot have `async` or `yield`, because its steps must have a fixed order; "
@@ -147,8 +145,8 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[Durable
     def call(*args: Any, **kwargs: Any) -> Any:  # a real function, as for tasks
         return function(*args, **kwargs)
 
-    made: Job[..., Any] = Job(call, options)
-    vars(call).update(submit=made.submit, options=made.options)
+    made: Workflow[..., Any] = Workflow(call, options)
+    vars(call).update(start=made.start, submit=made.submit, options=made.options)
     return call
 
 
@@ -158,10 +156,10 @@ def _defines_class(code: CodeType) -> bool:
     return any(not one.co_flags & inspect.CO_NEWLOCALS for one in inner)
 
 
-def as_job(function: object) -> Job[..., Any] | None:
-    """Return the `Job` of a decorated function; None for all other objects."""
+def as_job(function: object) -> Workflow[..., Any] | None:
+    """Return the `Workflow` of a decorated function; None for all other objects."""
     owner = getattr(vars(function).get("submit"), "__self__", None) if inspect.isfunction(function) else function
-    return owner if isinstance(owner, Job) else None
+    return owner if isinstance(owner, Workflow) else None
 
 
 def sleep(duration: float | str | timedelta | datetime) -> None:
@@ -183,22 +181,21 @@ def sleep(duration: float | str | timedelta | datetime) -> None:
         running.job.sleep(duration_ms)
 
 
-def wait_for_signal(name: str, timeout: float | str | timedelta | None = None) -> Any:
-    """In a durable job, return the value of the next signal with this name; see `Client.signal`.
+class _Signal:
+    def __init__(self, name: str) -> None:
+        self._name = name
 
-    Signals that came earlier are kept, in order. The job has no process while it waits.
+    def result(self, timeout: float | str | timedelta | None = None) -> Any:
+        timeout_ms = None if timeout is None else _duration_ms(timeout, "timeout")
+        return running.job.wait_for_signal(self._name, timeout_ms)
 
-    Raises:
-        TimeoutError: None has come within `timeout`, which is given as for `sleep`.
-        FailedPrecondition: This is not the function of a durable job.
-    """
+
+def signal(name: str) -> _Signal:
+    """In a workflow, return a future of the next signal with this name."""
     check_signal_name(name)
-    timeout_ms = None if timeout is None else _duration_ms(timeout, "timeout")
     if running.job is None:
-        raise FailedPrecondition(
-            "only the function of a job gets signals, and only in the cluster; start it with `submit`"
-        )
-    return running.job.wait_for_signal(name, timeout_ms)
+        raise FailedPrecondition("only a workflow receives signals, and only in the cluster; run it with `start`")
+    return _Signal(name)
 
 
 def check_signal_name(name: object) -> None:

@@ -97,7 +97,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     main: bytes = b""  #: as in Call
     python: str = ""  #: as in Call; "" allows any version
     cloudpickle: str = ""  #: as in Call
-    #: whether this is the function of `tiflow.job`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
+    #: whether this is the function of `tiflow.workflow`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
     durable: bool = False
     #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
     code: bytes | Blob = b""
@@ -404,7 +404,7 @@ class JobSpec(Record, frozen=True):
 
     @property
     def durable(self) -> bool:
-        """Whether its job master is a function of `tiflow.job`."""
+        """Whether its job master is a function of `tiflow.workflow`."""
         return bool(self.groups) and type(work := self.groups[0].work) is Python and work.durable
 
     @property

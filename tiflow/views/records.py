@@ -116,7 +116,7 @@ class JobInfo(Struct, frozen=True):
     id: str = ""  #: id that the user chose, or a generated one
     uid: int = 0  #: unique number of the submission; a later job with the same id has another one
     state: str = ""  #: waiting, running, pausing, paused, canceling, canceled, succeeded or failed
-    type: str = ""  #: command, python, pool, durable, or the job type of a long-running job
+    type: str = ""  #: command, python, pool, workflow, or the job type of a long-running job
     project: str = ""  #: project whose quotas the job uses
     groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
     submitted_at_ms: Millis = 0  #: time of the submission
@@ -137,13 +137,13 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def durable(self) -> bool:
-        """Whether the job is a function of `tiflow.job`. Its numbers of tasks say nothing about its progress."""
-        return self.type == "durable"
+        """Whether the job is a function of `tiflow.workflow`. Its numbers of tasks say nothing about its progress."""
+        return self.type == "workflow"
 
     @property
     def long_running(self) -> bool:
         """Whether the job has a job master."""
-        return self.type not in ("python", "command", "pool", "durable", "")
+        return self.type not in ("python", "command", "pool", "workflow", "")
 
     @property
     def has_members(self) -> bool:

@@ -70,7 +70,7 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
 
 @tiflow.task
 def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
-    process, step = Process.current, tiflow.current_step()
+    process, step = Process.current, tiflow.current()
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
@@ -90,7 +90,7 @@ def _values(inputs: Any) -> list[Any]:
     return [one for one in inputs if isinstance(one, tuple)]  # children return numbers
 
 
-@tiflow.job
+@tiflow.workflow
 def interpret(program: list[Any], name: str = "", *inputs: Any) -> Any:
     process = Process.current
     run = _Run(name or process.model.jobs[process.uid].identity)
@@ -168,7 +168,7 @@ class _Run:
         tiflow.sleep(duration_s)
 
     def signal(self, name: str, timeout: float | None) -> None:
-        value = tiflow.wait_for_signal(name, timeout)
+        value = tiflow.signal(name).result(timeout=timeout)
         self._process.model.check_signal(self._process, name, value)
         self.see(value)
 

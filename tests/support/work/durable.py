@@ -17,7 +17,7 @@ class Basket:
 @tiflow.task
 def note(log: Path, name: str, *values):
     with log.open("a") as file:
-        print(name, tiflow.current_step().attempt, file=file)
+        print(name, tiflow.current().attempt, file=file)
     return random.random() + sum(values)
 
 
@@ -41,15 +41,15 @@ def crash_once(log: Path):
     note(log, "crash")
     if log.read_text().count("crash") == 1:
         os._exit(1)
-    return tiflow.current_step()
+    return tiflow.current()
 
 
 @tiflow.task(retries=2, retry_on=ConnectionError, backoff=0.01)
 def flaky(log: Path, failures: int):
     note(log, "flaky")
     if log.read_text().count("flaky") <= failures:
-        raise ConnectionError(tiflow.current_step().key)
-    return tiflow.current_step().key
+        raise ConnectionError(tiflow.current().key)
+    return tiflow.current().key
 
 
 @tiflow.task
@@ -63,7 +63,7 @@ def fill(basket: Basket):
     return basket
 
 
-@tiflow.job
+@tiflow.workflow
 def run(function, *args):
     """Let a test define its job where it is used."""
     return function(*args)
@@ -71,9 +71,9 @@ def run(function, *args):
 
 @tiflow.task
 def _die_in(attempt: int | None) -> int:
-    if tiflow.current_step().attempt == attempt:
+    if tiflow.current().attempt == attempt:
         os._exit(1)
-    return tiflow.current_step().attempt
+    return tiflow.current().attempt
 
 
 def replay() -> None:

@@ -18,7 +18,7 @@ def note(path: str, **fields: Any) -> None:
 
 @tiflow.task(retries=50, backoff=0.001)
 def effect(path: str, *inputs: Any, size: int = 0) -> list[Any]:
-    step, nonce = tiflow.current_step(), os.urandom(8).hex()
+    step, nonce = tiflow.current(), os.urandom(8).hex()
     note(path, key=step.key, attempt=step.attempt, nonce=nonce, job=step.job_id, number=step.number)
     time.sleep(random.random() * 0.02)  # so that kills hit steps
     if random.random() < 0.05:
@@ -26,12 +26,12 @@ def effect(path: str, *inputs: Any, size: int = 0) -> list[Any]:
     return [step.key, step.attempt, nonce, "x" * size]
 
 
-@tiflow.job
+@tiflow.workflow
 def parcel(path: str, first: list[Any]) -> list[Any]:
     return [effect(path, first), effect.submit(path, first)]
 
 
-@tiflow.job
+@tiflow.workflow
 def order(path: str) -> tuple[list[Any], list[Any]]:
     """Return the values of all steps, and the signals. Each replay notes the values that it sees."""
     values = []
@@ -49,7 +49,7 @@ def order(path: str) -> tuple[list[Any], list[Any]]:
         for future in tiflow.as_completed(futures):
             see(future.result())
         see(effect(path, values))  # the job fails if a replay sees another order
-        signals = [tiflow.wait_for_signal("go") for _ in range(3)]
+        signals = [tiflow.signal("go").result() for _ in range(3)]
         tiflow.sleep(0.1)
         see(*child.result(), effect(path, futures[-1]), effect(path, signals))
     finally:

@@ -9,7 +9,7 @@ import tiflow
 
 @tiflow.task
 def charge(books: str, what: str) -> None:
-    step = tiflow.current_step()
+    step = tiflow.current()
     with open(books, "a") as file:
         print(what, step.key, step.fence, file=file)
 
@@ -26,21 +26,21 @@ def charge_line(line: str) -> None:
     charge(*line.split())
 
 
-@tiflow.job
+@tiflow.workflow
 def fee(books: str) -> None:
     charge(books, f"grandchild-{os.environ['TIFLOW_JOB_ID']}")
 
 
-@tiflow.job
+@tiflow.workflow
 def payment(books: str) -> None:
     charge(books, "child")
     fee.submit(books).result()
-    tiflow.wait_for_signal("end")
+    tiflow.signal("end").result()
 
 
-@tiflow.job
+@tiflow.workflow
 def order(books: str) -> None:
-    tiflow.wait_for_signal("go")
+    tiflow.signal("go").result()
     charge(books, "parent")
     tiflow.gather([charge.submit(books, "submitted"), *charge.map([books] * 2, ["mapped-0", "mapped-1"])])
     payment.options(id="payment").submit(books).result()

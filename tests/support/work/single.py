@@ -22,21 +22,21 @@ def letters_of(item: list[Any]) -> str:
 step = tiflow.task(letters)
 
 
-@tiflow.job
+@tiflow.workflow
 def child(path: str) -> str:
     return step(path, 70_001)
 
 
-@tiflow.job
+@tiflow.workflow
 def workflow(path: str) -> str:
     """Take steps of each kind, wait for the signal `go`, and return all their values."""
     started: Any = child.submit(path)
     values = [step(path, 1_002), step(path, 70_003), step.submit(path, 70_004).result(), started.result()]
-    tiflow.wait_for_signal("go")
+    tiflow.signal("go").result()
     return "".join(values)
 
 
-@tiflow.job
+@tiflow.workflow
 def impatient(path: str, broken: str) -> int:
     """Create the file `broken`, and take a step in a process whose time limits for storing values are short."""
     data.STORE_S_MAX = 0.0

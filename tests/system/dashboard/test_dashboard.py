@@ -405,12 +405,12 @@ def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cl
 
 
 def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluster: Cluster):
-    @tiflow.job
+    @tiflow.workflow
     def approval() -> object:
-        return tiflow.task(repr)(tiflow.wait_for_signal("<b>approved", "3d"))
+        return tiflow.task(repr)(tiflow.signal("<b>approved").result(timeout="3d"))
 
     client = cluster.client()
-    job = client.start(client.deploy(approval).name)
+    job = client.function(client.deploy(approval).name).start()
     person.opens(f"jobs/{job.id}", "Waits for step 1", "signal <b>approved*Waiting*Times out in")
     person.finds_it_accessible()
     person.chooses("Signal…")

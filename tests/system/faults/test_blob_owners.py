@@ -92,14 +92,14 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
     def make() -> bytes:
         return bytes(2 * MIB)
 
-    @tiflow.job
+    @tiflow.workflow
     def order() -> bytes:
         size = len(make())
         gate.stat()
         return bytes(2 * size)
 
     with tiflow.cluster():
-        order.options(id="order").submit()
+        order.options(id="order").start()
     assert client.wait("order", timeout_s=LONG_S).state == "failed"
     other = client.run_python(len, [DATA]).id
     eventually(lambda: client.cluster_status().archived == 2, LONG_S)

@@ -47,7 +47,7 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
     def run_orders() -> list[Any]:
         results = []
         while not is_over.is_set():
-            job = order.submit(str(log))
+            job = order.start(str(log))
             for value in range(3):
                 job.signal("go", value)
             results.append(job.result(timeout_s=LONG_S))

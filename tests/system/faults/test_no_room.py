@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("small_code")
 NewCluster = Callable[..., Cluster]
 
 
-def workflows(log: Path) -> tuple[tiflow.Job, tiflow.Job]:
+def workflows(log: Path) -> tuple[tiflow.Workflow, tiflow.Workflow]:
     """Return a job whose steps write their names to `log`, and a job that starts it as a child."""
 
     @tiflow.task
@@ -30,13 +30,13 @@ def workflows(log: Path) -> tuple[tiflow.Job, tiflow.Job]:
             file.write(f"{name}\n")
         return os.urandom(size)
 
-    @tiflow.job
+    @tiflow.workflow
     def export(name: str, size: int, count: int = 1, submits: bool = False) -> int:
         if submits:
             return sum(len(one.result()) for one in [make.submit(f"{name}-{n}", size) for n in range(count)])
         return sum(len(make(f"{name}-{n}", size)) for n in range(count))
 
-    @tiflow.job
+    @tiflow.workflow
     def parent() -> int:
         return export.submit("child", 1).result()
 
@@ -56,7 +56,7 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     client.deploy(export)
     full.touch()
     jobs = {
-        name: client.start("export", name, 100_000, kwargs={"submits": name == "task"})
+        name: client.function("export").start(name, 100_000, submits=name == "task")
         for name in ("call", "task", "gone")
     }
     for job in jobs.values():
@@ -81,7 +81,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     for name, quota in {**quotas, "victim": {}}.items():
         client.projects.set(name, **quota)
 
-    def start(job: tiflow.Job, project: str, *args: object) -> tiflow.JobHandle:
+    def start(job: tiflow.Workflow, project: str, *args: object) -> tiflow.JobHandle:
         return submit(client, job.options(project=project), args, {})
 
     jobs = {
@@ -127,7 +127,7 @@ def test_a_step_waits_for_room_for_its_arguments(new_cluster: NewCluster, tmp_pa
     cluster = new_cluster(masters=1, executors=0, master_config=CONFIG)
     client = cluster.client()
 
-    @tiflow.job
+    @tiflow.workflow
     def measure(data: bytes) -> int:
         return len(data)
 
@@ -195,10 +195,10 @@ scheduling_loop.LIMITS = replace(scheduling_loop.LIMITS, stalled_max=1)
     client.projects.set("default", data_max="1MiB")
     make = tiflow.task(lambda: bytes(600_000))
 
-    @tiflow.job
+    @tiflow.workflow
     def hold() -> int:
         size = len(make())
-        tiflow.wait_for_signal("go")
+        tiflow.signal("go").result()
         return size
 
     holder = submit(client, hold.options(), (), {})

@@ -23,9 +23,9 @@ import tiflow
 def word():
     return {word!r}
 
-@tiflow.job({options})
+@tiflow.workflow({options})
 def {name}():
-    tiflow.wait_for_signal("go")
+    tiflow.signal("go").result()
     return word(), word.submit().result(), {word!r}
 
 if __name__ == "__main__":
@@ -44,24 +44,24 @@ def check():
     print("checking")
     raise ValueError("no stock")
 
-@tiflow.job
+@tiflow.workflow
 def mail():
-    tiflow.wait_for_signal("sent", "3d")
+    tiflow.signal("sent").result(timeout="3d")
 
-@tiflow.job
+@tiflow.workflow
 def order(*args, **kwargs):
     charge(2.25)
     check.submit().exception()
-    answer = tiflow.wait_for_signal("approved")
+    answer = tiflow.signal("approved").result()
     mail.options(id=f"mail-{answer['by']}").submit().result()
     charge([1])
     return args, kwargs
 
-@tiflow.job
+@tiflow.workflow
 def echo(*args, **kwargs):
     return args, kwargs
 
-@tiflow.job
+@tiflow.workflow
 def stuck():
     charge.options(gpu=1)(1)
 """
@@ -73,16 +73,16 @@ CHECKOUT = {
 import pathlib, tiflow, traceback
 from parts import text
 
-@tiflow.job
+@tiflow.workflow
 def from_modules():
     return pathlib.Path(text.__file__).parent.with_name("data.txt").read_text()
 
-@tiflow.job(working_dir=".")
+@tiflow.workflow(working_dir=".")
 def from_directory():
     return len(text.TEXT)
 
 if __name__ == "__main__":
-    @tiflow.job
+    @tiflow.workflow
     def from_script():
         return traceback.extract_stack()[-1].line, len(text.TEXT)
 
@@ -115,13 +115,13 @@ def test_a_waiting_job_keeps_its_code_and_a_new_one_gets_the_new_code(cluster: C
         return cluster.cli("deploy", str(file), *more, check=True).stdout
 
     (first,) = json.loads(deploy("old", "--json"))
-    old = client.start(name)
+    old = client.function(name).start()
     wait_until_suspended(old, "signal go")
     assert f"version {first['version']} (unchanged); on request" in deploy("old")
     assert re.search(rf"\(replaces {first['version']}\).*1 job still runs an older version", deploy("new"))
     file.unlink()
     directory.rmdir()
-    new = client.start(name)
+    new = client.function(name).start()
     for job in (old, new):
         job.signal("go")
 
@@ -151,7 +151,7 @@ def test_another_checkout_of_the_same_files_has_the_same_code_and_version(cluste
     other_versions, other_blobs = deploy("deeper/two", list(CHECKOUT)[::-1], 0o600)
     assert other_versions == versions
     assert set() < other_blobs <= blobs
-    modules, directory, (line, size) = (client.start(name).result() for name in names)
+    modules, directory, (line, size) = (client.function(name).start().result() for name in names)
     assert (modules, directory, size) == ("beside the module", 40_000, 40_000)
     assert line.startswith("return traceback")
 
@@ -161,7 +161,7 @@ def test_the_version_of_a_script_with_a_class_changes_only_with_its_code(cluster
     def version(price: int) -> bytes:
         script = (
             f"import tiflow\nclass Book: price = {price}\ndef sell(): return Book.price\n"
-            "print(tiflow.Client().deploy(tiflow.job(sell), dry_run=True).version)"
+            "print(tiflow.Client().deploy(tiflow.workflow(sell), dry_run=True).version)"
         )
         return subprocess.check_output([sys.executable, "-c", script], env=os.environ | cluster.client_environment())
 
@@ -171,7 +171,7 @@ def test_the_version_of_a_script_with_a_class_changes_only_with_its_code(cluster
 def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
     client = cluster.client()
 
-    @tiflow.job
+    @tiflow.workflow
     def tick(word: str = "tock") -> str:
         return word
 
@@ -183,7 +183,7 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
     assert (schedule.paused, schedule.cron, schedule.keep) == (True, "", 10)
     assert client.schedules.resume("tick").next_at_ms is None
     assert client.schedules.update("tick", cron="@daily").next_at_ms
-    assert client.start("tick", large := "x" * 200_000).result() == large
+    assert client.function("tick").start(large := "x" * 200_000).result() == large
     edge = "x" * (INLINE_BYTES_MAX - 25)  # its pickle fits into a spec, but not together with the keys of the item
     assert submit(client, tick.options(), (edge,), {}).result() == edge
 
@@ -195,8 +195,12 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
         ("queue.py", "", "another module named queue"),
         ("empty.py", "from shop import order", "empty.py: has no jobs"),
         ("broken.py", "import missing", "broken.py:2: cannot be imported: ModuleNotFoundError"),
-        ("eager.py", "from shop import echo\ntiflow.cluster(); echo.submit()", "move the submission below"),
-        ("daily.py", "@tiflow.job\ndef fine(): ...\n@tiflow.job(cron='@daily')\ndef f(x): ...", "argument: 'x'"),
+        ("eager.py", "from shop import echo\ntiflow.cluster(); echo.start()", "move the submission below"),
+        (
+            "daily.py",
+            "@tiflow.workflow\ndef fine(): ...\n@tiflow.workflow(cron='@daily')\ndef f(x): ...",
+            "argument: 'x'",
+        ),
     ],
 )
 def test_a_file_with_a_mistake_deploys_nothing(cluster: Cluster, file: str, code: str, message: str):
@@ -216,9 +220,9 @@ def test_schedules_of_job_files_are_left_alone(cluster: Cluster):
     def backup() -> None: ...
 
     with pytest.raises(tiflow.AlreadyExists, match="is not a deployed job"):
-        client.deploy(tiflow.job(backup))
+        client.deploy(tiflow.workflow(backup))
     with pytest.raises(tiflow.FailedPrecondition, match="schedule trigger"):
-        client.start("backup")
+        client.function("backup").start()
     with pytest.raises(tiflow.InvalidArgument, match="cron"):
         client.schedules.update("backup", cron="")
 
@@ -235,12 +239,12 @@ def test_a_sleep_is_no_waiting_time_in_the_metrics(cluster: Cluster):
         page = Http.of(cluster)("GET", "/metrics").decode()
         return sum(map(float, re.findall(r"tiflow_task_wait_seconds_sum\S* (\S+)", page)))
 
-    @tiflow.job
+    @tiflow.workflow
     def nap() -> None:
         tiflow.sleep(1)
 
     client, before_s = cluster.client(), waited_s()
-    job = client.start(client.deploy(nap).name)
+    job = client.function(client.deploy(nap).name).start()
     job.result()
     info = client.wait(job.id)
 
@@ -258,7 +262,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         wait_until_suspended(job, "signal approved")
         overview = client.overview()
         assert (overview.tasks_waiting, overview.problems, job.info().error) == (0, (), "")
-        stuck = client.start("stuck")  # it is younger, and the overview looks at only one job
+        stuck = client.function("stuck").start()  # it is younger, and the overview looks at only one job
         eventually(lambda: any("gpu=1" in one.reason for one in client.overview().problems))
         stuck.cancel()
         for _ in range(2):

@@ -229,12 +229,12 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
 def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(callers: Callers):
     submitter, viewer = (callers.client(callers.token(role, "blue")) for role in ("submitter", "viewer"))
 
-    @tiflow.job
+    @tiflow.workflow
     def private(word: str) -> None:
-        tiflow.task(len)(tiflow.wait_for_signal("word"))
+        tiflow.task(len)(tiflow.signal("word").result())
 
     submitter.deploy(private)
-    job = submitter.start("private", "hunter2")
+    job = submitter.function("private").start("hunter2")
     job.signal("word", "hunter2")
     job.result()
 

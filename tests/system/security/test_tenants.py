@@ -122,11 +122,11 @@ def test_a_submission_token_of_one_project_does_not_affect_another(projects: tup
 def test_deployed_functions_with_their_children_and_follow_ups_stay_in_their_project(
     admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant
 ):
-    @tiflow.job
+    @tiflow.workflow
     def child() -> str:
         return os.environ["TIFLOW_PROJECT"]
 
-    @tiflow.job(on_success=["true"])
+    @tiflow.workflow(on_success=["true"])
     def nightly() -> str:
         return child.options(id="child").submit().result()
 
@@ -135,14 +135,14 @@ def test_deployed_functions_with_their_children_and_follow_ups_stay_in_their_pro
     assert admin.deploy(nightly, project=projects[1]).name == f"{projects[1]}:nightly"
 
     for name, client in zip(projects, clients, strict=True):
-        job = client.start("nightly", id="run")
+        job = client.function("nightly").options(id="run").start()
         assert job.result(timeout_s=LONG_S) == name
         assert (client.get("child").parent, job.steps().steps[0].child) == ("run", "child")
         follow_up = eventually(lambda job=job: job.info().follow_up)
         assert (follow_up.id.partition("-")[0], client.get(follow_up.id).project) == ("run.on", name)
         assert [one.name for one in client.schedules.list()] == ["nightly"]
     with pytest.raises(tiflow.NotFound):
-        admin.start("nightly")
+        admin.function("nightly").start()
 
 
 def test_rest_and_the_hints_of_commands_name_the_right_job(

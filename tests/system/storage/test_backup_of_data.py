@@ -28,29 +28,29 @@ def large():
 @tiflow.task
 def charge(name, data):
     with open({ledger!r}, "a") as file:
-        print(name, tiflow.current_step().key, hashlib.sha256(data).hexdigest(), os.environ["CARD"], file=file)
+        print(name, tiflow.current().key, hashlib.sha256(data).hexdigest(), os.environ["CARD"], file=file)
 
-@tiflow.job
+@tiflow.workflow
 def catalog():
     return large()
 
-@tiflow.job
+@tiflow.workflow
 def payment(name, data):
-    tiflow.wait_for_signal("pay")
+    tiflow.signal("pay").result()
     charge(name, data)
 
-@tiflow.job
+@tiflow.workflow
 def shipment(name):
     charge(name, b"")
 
-@tiflow.job(secrets={{"CARD": "default/card"}})
+@tiflow.workflow(secrets={{"CARD": "default/card"}})
 def order(name, argument):
     value = large() + catalog.submit().result()
     payment.options(id=f"payment-{{name}}").submit(f"{{name}}/payment", value + argument).result()
     shipment.submit(f"{{name}}/shipment").result()
     charge.submit(f"{{name}}/order", value).result()
 
-@tiflow.job(working_dir=os.path.dirname(__file__), cron="@yearly")
+@tiflow.workflow(working_dir=os.path.dirname(__file__), cron="@yearly")
 def report():
     return pathlib.Path("report.txt").read_text()
 """
@@ -86,7 +86,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     (checkout / "report.txt").write_text("all is well")
     client.secrets.put("default/card", "4242")
     old.cli("deploy", str(checkout / "shop.py"), check=True)
-    client.start("order", "a", os.urandom(200_000), id="a")
+    client.function("order").options(id="a").start("a", os.urandom(200_000))
     eventually(lambda: any("signal pay" in one for one in client.get("payment-a").waiting), retry=(tiflow.NotFound,))
     items = [os.urandom(100).hex() for _ in range(400)]
     client.run_python("builtins:len", items, id="items", selectors=["new"])
@@ -119,7 +119,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     assert len({line.split()[1] for line in charged}) == 3
     assert ledger.read_text().splitlines() == charged
     assert [result.value for result in client.results("items")] == [200] * 400
-    assert client.start("report").result() == "all is well"
+    assert client.function("report").start().result() == "all is well"
     with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
         list(client.results("ended"))
     assert client.get("ended").state == "succeeded"

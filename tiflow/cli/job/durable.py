@@ -38,7 +38,7 @@ def start(name: str, words: tuple[str, ...], job_id: str, waits: bool) -> int:
       tiflow job start report '{"year": 2026}' --wait
     """
     args, kwargs = _arguments(words)
-    handle = connect().start(name, *args, id=job_id, kwargs=kwargs)
+    handle = connect().function(name).options(id=job_id).start(*args, **kwargs)
     if not waits:
         print_id(handle)
         return 0
@@ -86,7 +86,7 @@ def _value(text: str) -> Any:
 def signal(job_id: str, name: str, value: str) -> None:
     """Send a signal to a durable job.
 
-    The job gets VALUE from tiflow.wait_for_signal(NAME), now or later. VALUE is JSON, or else a string.
+    The job gets VALUE from tiflow.signal(NAME).result(), now or later. VALUE is JSON, or else a string.
     Default: null.
 
     \b

@@ -4,6 +4,7 @@ import inspect
 import sys
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments
 from tiflow.rpc import api
-from tiflow.sdk.workflow import SCHEDULE_OPTIONS, Job, as_job
+from tiflow.sdk.workflow import SCHEDULE_OPTIONS, Workflow, as_job
 from tiflow.spec import names
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -31,7 +32,7 @@ _DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "
 def deploy(client: Client, function: object, project: str, dry_run: bool) -> Deployment:
     """See `Client.deploy`."""
     if (job := as_job(function)) is None:
-        raise InvalidArgument(f"job = {function!r:.80}: must be a function with the decorator @tiflow.job")
+        raise InvalidArgument(f"job = {function!r:.80}: must be a function with the decorator @tiflow.workflow")
     name = specs.name_of(job._function)
     settings = _DEFAULTS | {key: job._options[key] for key in SCHEDULE_OPTIONS if key in job._options}
     if settings["cron"]:
@@ -59,7 +60,7 @@ def deploy(client: Client, function: object, project: str, dry_run: bool) -> Dep
     )
 
 
-def _check_needs_no_arguments(job: Job[..., Any], cron: str) -> None:
+def _check_needs_no_arguments(job: Workflow[..., Any], cron: str) -> None:
     try:
         inspect.signature(job._function).bind()
     except TypeError as error:
@@ -81,15 +82,37 @@ def _older(client: Client, schedule: ScheduleInfo) -> dict[str, int]:
         limit=sys.maxsize,
         state=[state for state in STATES if state not in ENDED],
         project=schedule.project,
-        type="durable",
+        type="workflow",
         labels={"function": names.bare(schedule.name)},
     )
     versions = (job.labels.get("version", "") for job in active)
     return dict(Counter(version for version in versions if version != schedule.version))
 
 
-def start(client: Client, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], id: str) -> JobHandle:
-    """See `Client.start`."""
+@dataclass(frozen=True)
+class DeployedFunction:
+    """A deployed workflow, as `Client.function` returns it."""
+
+    _client: Client
+    name: str
+    _id: str = ""
+
+    def options(self, *, id: str) -> "DeployedFunction":
+        """Return the same function with the id for its job. The deployment sets all other options."""
+        return DeployedFunction(self._client, self.name, id)
+
+    def start(self, /, *args: Any, **kwargs: Any) -> JobHandle:
+        """Start the newest version. The job is not a run of the schedule, which may also be paused.
+
+        Raises:
+            NotFound: Nothing is deployed under this name.
+            InvalidArgument: An argument cannot be pickled. Arguments that the function refuses fail the job.
+            AlreadyExists: Another job has the same id.
+        """
+        return _start(self._client, self.name, args, kwargs, self._id)
+
+
+def _start(client: Client, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], id: str) -> JobHandle:
     known = _find(client, name)  # large arguments are stored in its project
     if known is None:
         raise NotFound(f"{name[:140]} is not deployed; run `tiflow deploy FILE`, or see `tiflow schedule list`")

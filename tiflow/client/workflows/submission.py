@@ -1,4 +1,4 @@
-"""Turns a function of `tiflow.job` into the spec of a job, which has the code as it is now."""
+"""Turns a function of `tiflow.workflow` into the spec of a job, which has the code as it is now."""
 
 import hashlib
 import os
@@ -22,7 +22,7 @@ from tiflow.python import calls, classes, code, last_resort, pickler, running, v
 from tiflow.python.reducers import MAIN_NAMES, without_script_directory
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments, job_arguments
-from tiflow.sdk.workflow import Job
+from tiflow.sdk.workflow import Workflow
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
 
@@ -37,7 +37,7 @@ _uploaded: WeakKeyDictionary[Client, dict[tuple[str, bytes], tuple[Blob, Upload]
 _lock = threading.Lock()
 
 
-def submit(client: Client, job: Job[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
+def submit(client: Client, job: Workflow[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
     upload = client._upload_for(job._options)
     spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
     if not client._has_same_python:  # otherwise it would wait forever
@@ -55,7 +55,7 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
 
 
-def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload) -> JobSpec:
+def spec_of(client: Client, job: Workflow[..., Any], item: Arguments, upload: Upload) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = specs.with_jobs(job._job_options(), lambda follow_up: spec_of(client, follow_up, Arguments(), upload))

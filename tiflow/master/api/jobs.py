@@ -389,7 +389,7 @@ class JobService:
     async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if not job.spec.durable:
-            raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.job")
+            raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.workflow")
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
         if request.only_end:
@@ -404,7 +404,7 @@ class JobService:
         spec = find_schedule(await self._context.read(), request.name).spec
         if not spec.durable:
             raise FailedPrecondition(
-                f"{request.name} is not a function of @tiflow.job; use `tiflow schedule trigger`"
+                f"{request.name} is not a function of @tiflow.workflow; use `tiflow schedule trigger`"
             )
         master = spec.groups[0]
         attachments = (*(one for one in master.attachments if not one.stop), *request.attachments)

@@ -224,7 +224,7 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
     if command.token in steps.signals:
         return
     if not job.spec.durable:
-        raise FailedPrecondition(f"job {job.id} takes no signals, because it is not a function of @tiflow.job")
+        raise FailedPrecondition(f"job {job.id} takes no signals, because it is not a function of @tiflow.workflow")
     if job.closed:
         raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended or is being stopped")
     limits = state.limits

@@ -66,8 +66,8 @@ export function countsOf(job) {
   return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
 }
 
-export const isLongRunning = (job) => !["command", "python", "pool", "durable"].includes(job.type);
-export const isDurable = (job) => job.type === "durable";
+export const isLongRunning = (job) => !["command", "python", "pool", "workflow"].includes(job.type);
+export const isWorkflow = (job) => job.type === "workflow";
 
 /** Return the main reason why the tasks of a job wait, without their number. */
 export const shortReason = (job) => job.explanations?.[0]?.reason ?? job.waiting?.[0] ?? "";

@@ -4,7 +4,7 @@ import { get, pathOf, send } from "../api.js";
 import { Action, TYPED_FROM, confirm } from "../confirm.js";
 import { number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { countsOf, isDurable, isLongRunning } from "../ui.js";
+import { countsOf, isWorkflow, isLongRunning } from "../ui.js";
 import { sendSignal } from "./steps.js";
 
 const NAMES_MAX = 10;
@@ -98,14 +98,14 @@ function retry(job) {
   const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
   confirm({
     title: `Retry ${job.id}?`,
-    text: isDurable(job)
+    text: isWorkflow(job)
       ? "This continues the job with the code that it had. Steps that have succeeded do not run again."
       : `This runs ${tasks}, but no task that has succeeded.`,
-    verb: isDurable(job) ? "Retry job" : "Retry tasks",
+    verb: isWorkflow(job) ? "Retry job" : "Retry tasks",
     async run(_, key) {
       await unchanged([job], [job.state]);
       await send("POST", pathOf("jobs", job.id, "retry"), {}, key);
-      if (isDurable(job)) return `Retrying ${job.id}`;
+      if (isWorkflow(job)) return `Retrying ${job.id}`;
       return `Retrying ${plural(failed + canceled + skipped, "task")} of ${job.id}`;
     },
   });
@@ -114,7 +114,7 @@ function retry(job) {
 function clone(job) {
   const effect = isLongRunning(job)
     ? "It starts without checkpoints."
-    : `It runs ${isDurable(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
+    : `It runs ${isWorkflow(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
   confirm({
     title: `Clone ${job.id}?`,
     text: `This submits a new job with the same description. ${effect}`,
@@ -134,7 +134,7 @@ function clone(job) {
 export function JobActions({ job }) {
   const isPool = job.type === "pool";
   const canRetry = !isPool && !isLongRunning(job) && ["failed", "canceled"].includes(job.state);
-  const takesSignals = isDurable(job) && !job.ended_at_ms;
+  const takesSignals = isWorkflow(job) && !job.ended_at_ms;
   return html`
     ${takesSignals && html`<${Action} needs="submitter" text="Signal" onClick=${() => sendSignal(job)} />`}
     ${canRetry && html`<${Action} needs="submitter" text="Retry" onClick=${() => retry(job)} />`}

@@ -4,7 +4,7 @@ import { pathOf, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Copy, Empty, Heading, Note, Table, countsOf, isDurable, loaded } from "../ui.js";
+import { Command, Copy, Empty, Heading, Note, Table, countsOf, isWorkflow, loaded } from "../ui.js";
 import { JobActions, merged } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
@@ -67,7 +67,7 @@ function Spec({ job }) {
 /** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `countsOf`. */
 const TABS = [
   { tab: "", view: Summary, command: "get" },
-  { tab: "steps", view: Steps, command: "steps", only: isDurable },
+  { tab: "steps", view: Steps, command: "steps", only: isWorkflow },
   { tab: "tasks", view: Tasks, command: "tasks", count: "total" },
   { tab: "errors", view: Errors, command: "errors", count: "failed" },
   { tab: "timeline", view: Timeline, command: "story" },

@@ -14,7 +14,7 @@ import {
   Table,
   Took,
   countsOf,
-  isDurable,
+  isWorkflow,
   isLongRunning,
   loaded,
 } from "../ui.js";
@@ -150,7 +150,7 @@ function FollowUp({ id, state, reason }) {
 }
 
 /** The numbers of tasks say nothing about a durable job, and to wait for a step is no problem. */
-function DurableSummary({ job }) {
+function WorkflowSummary({ job }) {
   const [reason] = job.waiting ?? [];
   const awaitsStep = job.explanations?.[0]?.cause === "step";
   const all = html`<a href=${href("jobs", job.id, { tab: "steps" })}>All steps</a>`;
@@ -162,7 +162,7 @@ function DurableSummary({ job }) {
     <${Section} title="Latest steps" aside=${all}><${RecentSteps} job=${job} /><//>`;
 }
 
-export const Summary = (props) => html`<${isDurable(props.job) ? DurableSummary : TaskSummary} ...${props} />`;
+export const Summary = (props) => html`<${isWorkflow(props.job) ? WorkflowSummary : TaskSummary} ...${props} />`;
 
 function TaskSummary({ job, query, specs }) {
   const counts = countsOf(job);

@@ -19,7 +19,7 @@ import {
   Time,
   Took,
   countsOf,
-  isDurable,
+  isWorkflow,
   isLongRunning,
   loaded,
 } from "../ui.js";
@@ -135,7 +135,7 @@ function Capacity({ slots, executors, raft: { masters } }) {
 
 function progressCell(job) {
   const counts = countsOf(job);
-  if (isDurable(job)) return html`<span class="muted">${counts.running ? `${counts.running} running` : "–"}</span>`;
+  if (isWorkflow(job)) return html`<span class="muted">${counts.running ? `${counts.running} running` : "–"}</span>`;
   if (isLongRunning(job) || job.type === "pool") return html`<span class="muted">${counts.running} running</span>`;
   return html`<${Progress} of=${counts} />`;
 }
