@@ -17,6 +17,7 @@ from tiflow.client.options import (
 )
 from tiflow.client.results import Result
 from tiflow.client.shipping.refs import Handle
+from tiflow.client.workflows.deployment import DeployedFunction
 from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal

@@ -101,7 +101,7 @@ def workflow(function: Callable[P, T], /, **options: Unpack[DurableOptions]) -> 
 @overload
 def workflow(**options: Unpack[DurableOptions]) -> Callable[[Callable[P, T]], Workflow[P, T]]: ...
 def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[DurableOptions]) -> Any:
-    """Make a function a durable job, with the methods `submit` and `options` of `Workflow`. Calling it still runs it here.
+    """Make a function a `Workflow`. Calling it still runs it here.
 
     The cluster records the outcome of each task that the job calls or submits. After a crash or a wait, the function
     runs again from its top, and gets the recorded outcomes instead. So it must take the same steps each time.

@@ -97,7 +97,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     main: bytes = b""  #: as in Call
     python: str = ""  #: as in Call; "" allows any version
     cloudpickle: str = ""  #: as in Call
-    #: whether this is the function of `tiflow.workflow`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
+    #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)
     durable: bool = False
     #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
     code: bytes | Blob = b""
