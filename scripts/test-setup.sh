@@ -44,7 +44,6 @@ if [ "$tier" -ge 2 ]; then
     need ip iproute2                         # cut links
     need mkfs.ext4 e2fsprogs                 # power cuts
     need curl curl                           # the health check of the image
-    need tmux tmux                           # `tiflow top`
     need chromium chromium fonts-dejavu-core # the dashboard
     need npx npm                             # `make web-check`
     [ -e $cpython ] && [ -x .tools/promtool ] || has_files=false

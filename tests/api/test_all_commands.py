@@ -54,7 +54,7 @@ def test_each_command_has_a_line():
 
 @pytest.mark.parametrize("text", REMOTE)
 def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.cli.connection.REFUSED_S", 0.0)
+    monkeypatch.setattr("tiflow.cli.common.connection.REFUSED_S", 0.0)
     monkeypatch.chdir(tmp_path)
     for name in ("job", "bad", "stuck", "long"):
         (tmp_path / f"{name}.toml").write_text('argv = ["true"]')
@@ -77,7 +77,7 @@ def test_the_shell_completes_names(cluster: Cluster, capfd, monkeypatch: pytest.
         for name, value in {"COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}.items():
             monkeypatch.setenv(name, value)
         monkeypatch.setenv("_TIFLOW_COMPLETE", "bash_complete")
-        monkeypatch.setattr("tiflow.cli.names.TIMEOUT_S", 30.0 if addresses == cluster.master_addrs else 0.1)
+        monkeypatch.setattr("tiflow.cli.common.names.TIMEOUT_S", 30.0 if addresses == cluster.master_addrs else 0.1)
         with pytest.raises(SystemExit):
             main([])
         return {one.removeprefix("plain,") for one in capfd.readouterr().out.split()}
@@ -89,7 +89,7 @@ def test_the_shell_completes_names(cluster: Cluster, capfd, monkeypatch: pytest.
     assert complete("job get ", "127.0.0.1:1") == set()
 
 
-@pytest.mark.parametrize("args", ["status", "job list", "top --once", "job cancel --all --search none --yes"])
+@pytest.mark.parametrize("args", ["status", "job list", "job cancel --all --search none --yes"])
 def test_a_command_loads_no_large_library_that_it_does_not_need(cluster: Cluster, args: str):
     """Imports are most of the CPU time of a command, which `make bench NAME=cli` measures."""
     code = f"""
@@ -110,6 +110,6 @@ def test_a_command_ends_if_nobody_reads_its_output(cluster: Cluster, args: str):
 
 
 def test_an_outage_is_not_an_empty_list(run, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.cli.connection.REFUSED_S", 0.0)
+    monkeypatch.setattr("tiflow.cli.common.connection.REFUSED_S", 0.0)
 
     assert run("job", "get", "a", "b", "--json", "--master-addrs", "127.0.0.1:1")[:2] == (7, "")

@@ -5,11 +5,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
 from tests.support.cluster import Cluster, eventually
-from tiflow.cli.config import ContextInfo
+from tiflow.cli.access.config import ContextInfo
+from tiflow.cli.common.several import Deleted
 from tiflow.cli.job.records import JobDescription, LogRecord, SentSignal, SubmittedJob
-from tiflow.cli.schedule import StartedRun
-from tiflow.cli.several import Deleted
-from tiflow.cli.top.state import Snapshot
+from tiflow.cli.schedules.schedule import StartedRun
 from tiflow.client.files import TaskFile
 from tiflow.client.results import Result
 from tiflow.errors import TiflowError
@@ -77,7 +76,6 @@ LINES = (
     Line("job signal asked answer 42", SentSignal),
     Line("job steps asked", steps.JobSteps),
     Line("status", overview.ClusterOverview),
-    Line("top --once", Snapshot),
     Line("events --tail 20", list[ClusterEvent]),
     Line("ui --no-browser", overview.Dashboard),
     Line("job cancel --all --search stuck --dry-run", list[_Job]),

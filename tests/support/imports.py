@@ -16,7 +16,7 @@ import grpc.aio, msgspec, prometheus_client, pysyncobj, re2, sqlalchemy.dialects
 import sqlite3, starlette.applications, structlog, tomllib, uvicorn.protocols.http.h11_impl, uvloop
 """
 MASTER = f"""{_QUIET}; {_POLLING}
-import tiflow.daemon.log, tiflow.cli.main, tiflow.cli.master, tiflow.master.main, cryptography.x509, pymysql
+import tiflow.daemon.log, tiflow.cli.main, tiflow.cli.servers.master, tiflow.master.main, cryptography.x509, pymysql
 QUICK_EXIT = True  # to free all modules takes as long as the start; masters with a patch still do it
 """
 #: an executor without its command line
@@ -26,11 +26,11 @@ assert "grpc" not in sys.modules
 import importlib.metadata, tiflow.exec.executor
 """
 EXECUTOR = f"""{_QUIET}; {AGENT}
-import tiflow.cli.main, tiflow.cli.executor
+import tiflow.cli.main, tiflow.cli.servers.executor
 """
 CLIENT = f"""{_QUIET}
 import grpc._channel, tiflow.client.submission, tiflow.rpc.tiflow_pb2_grpc
-import tiflow.cli.main, tiflow.cli.cluster, tiflow.cli.job, tiflow.client.client, tiflow.spec.job_file
+import tiflow.cli.main, tiflow.cli.admin.cluster, tiflow.cli.job, tiflow.client.client, tiflow.spec.job_file
 """
 
 

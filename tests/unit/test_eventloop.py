@@ -13,7 +13,7 @@ def run(program: str) -> str:
 
 
 def test_grpc_is_not_imported_before_it_is_prepared():
-    modules = "tiflow.cli.main, tiflow.cli.master, tiflow.exec.main, tiflow.config, tiflow.daemon.eventloop"
+    modules = "tiflow.cli.main, tiflow.cli.servers.master, tiflow.exec.main, tiflow.config, tiflow.daemon.eventloop"
     assert run(f"import sys, {modules}; print('grpc' in sys.modules)") == "False\n"
 
 

@@ -1,0 +1,16 @@
+"""The command `tiflow`.
+
+`main` lists the commands and turns errors into exit codes. It imports a command only when the command is used,
+because imports take most of the time of a short command. The commands are sorted by purpose:
+
+    job/        runs, inspects and changes jobs
+    schedules/  deploys workflows and job files, and manages their schedules
+    admin/      shows and maintains the cluster: status, executors, Raft and backups
+    access/     contexts, projects, tokens, secrets, certificates and the audit log
+    servers/    runs a master, an executor, or a whole cluster for development
+    common/     the options, the connection and the output that all commands share
+
+A command calls the Python client, and then either prints the result as data (`print_data`) or shows it to a person.
+It returns its exit code, or raises a `TiflowError`. `plugin` exports the parts of `common` that other packages may
+use.
+"""

@@ -5,8 +5,8 @@ import platform
 import click
 
 from tiflow import __version__
-from tiflow.cli.command import command
-from tiflow.cli.output import echo, print_data
+from tiflow.cli.common.command import command
+from tiflow.cli.common.output import echo, print_data
 
 
 @click.command()

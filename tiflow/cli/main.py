@@ -17,8 +17,8 @@ import click
 
 from tiflow import __version__
 from tiflow.base.entry_points import find_entry_points
-from tiflow.cli.command import CommandGroup, LazyGroup
-from tiflow.cli.output import BROKEN_PIPE, echo, print_error
+from tiflow.cli.common.command import CommandGroup, LazyGroup
+from tiflow.cli.common.output import BROKEN_PIPE, echo, print_error
 from tiflow.errors import FailedPrecondition, TiflowError
 
 if TYPE_CHECKING:
@@ -27,27 +27,26 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 COMMANDS = {
-    "dev": ("tiflow.cli.dev:dev", "Run a cluster on this machine."),
-    "status": ("tiflow.cli.status:status", "Show what is wrong, and the state of the cluster."),
-    "events": ("tiflow.cli.events:events", "Show what has happened in the cluster."),
-    "ui": ("tiflow.cli.ui:ui", "Open the dashboard in a browser."),
-    "top": ("tiflow.cli.top:top", "Show jobs and executors live, on the full screen."),
+    "dev": ("tiflow.cli.servers.dev:dev", "Run a cluster on this machine."),
+    "status": ("tiflow.cli.admin.status:status", "Show what is wrong, and the state of the cluster."),
+    "events": ("tiflow.cli.admin.events:events", "Show what has happened in the cluster."),
+    "ui": ("tiflow.cli.admin.ui:ui", "Open the dashboard in a browser."),
     "job": ("tiflow.cli.job:job", "Submit, watch and manage jobs."),
-    "deploy": ("tiflow.cli.deploy:deploy", "Deploy the durable jobs of a Python file."),
-    "schedule": ("tiflow.cli.schedule:schedule", "Run jobs on a cron schedule."),
-    "project": ("tiflow.cli.project:project", "Manage projects: quotas and shares of the slots."),
-    "executor": ("tiflow.cli.executor:executor", "Run an executor; inspect and drain executors."),
-    "master": ("tiflow.cli.master:master", "Run a master."),
-    "cluster": ("tiflow.cli.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
-    "raft": ("tiflow.cli.raft:raft", "Inspect and manage the Raft group of the masters."),
-    "doctor": ("tiflow.cli.doctor:doctor", "Check the cluster and its machines; write a bug report."),
-    "metadata": ("tiflow.cli.metadata:metadata", "Inspect and migrate the metadata database."),
-    "config": ("tiflow.cli.config:config", "Save clusters as contexts, and switch between them."),
-    "token": ("tiflow.cli.token:token", "Create, list and revoke tokens."),
-    "whoami": ("tiflow.cli.token:whoami", "Show your name, role and projects."),
-    "secret": ("tiflow.cli.secret:secret", "Store the secrets of jobs."),
-    "audit": ("tiflow.cli.audit:audit", "Show who has done what."),
-    "cert": ("tiflow.cli.cert:cert", "Create and revoke TLS certificates."),
+    "deploy": ("tiflow.cli.schedules.deploy:deploy", "Deploy the durable jobs of a Python file."),
+    "schedule": ("tiflow.cli.schedules.schedule:schedule", "Run jobs on a cron schedule."),
+    "project": ("tiflow.cli.access.project:project", "Manage projects: quotas and shares of the slots."),
+    "executor": ("tiflow.cli.servers.executor:executor", "Run an executor; inspect and drain executors."),
+    "master": ("tiflow.cli.servers.master:master", "Run a master."),
+    "cluster": ("tiflow.cli.admin.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
+    "raft": ("tiflow.cli.admin.raft:raft", "Inspect and manage the Raft group of the masters."),
+    "doctor": ("tiflow.cli.admin.doctor:doctor", "Check the cluster and its machines; write a bug report."),
+    "metadata": ("tiflow.cli.admin.metadata:metadata", "Inspect and migrate the metadata database."),
+    "config": ("tiflow.cli.access.config:config", "Save clusters as contexts, and switch between them."),
+    "token": ("tiflow.cli.access.token:token", "Create, list and revoke tokens."),
+    "whoami": ("tiflow.cli.access.token:whoami", "Show your name, role and projects."),
+    "secret": ("tiflow.cli.access.secret:secret", "Store the secrets of jobs."),
+    "audit": ("tiflow.cli.access.audit:audit", "Show who has done what."),
+    "cert": ("tiflow.cli.access.cert:cert", "Create and revoke TLS certificates."),
     "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
     "version": ("tiflow.cli.completion:version", "Print the version."),
 }

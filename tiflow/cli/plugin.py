@@ -19,11 +19,11 @@ from typing import Any
 
 from msgspec import msgpack
 
-from tiflow.cli.command import Group, command, only_on_linux
-from tiflow.cli.connection import connect, outlast_outages
-from tiflow.cli.names import JOB
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
+from tiflow.cli.common.command import Group, command, only_on_linux
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import Framework
 from tiflow.views.job_status import Progress

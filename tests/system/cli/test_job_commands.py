@@ -35,7 +35,7 @@ def job(cluster: Cluster, capfd: pytest.CaptureFixture[str], tmp_path: Path, mon
     (tmp_path / "job.toml").write_text(JOB)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(log_printer, "POLL_S", 0.05)
-    monkeypatch.setattr("tiflow.cli.connection._new_client", lambda *_: cluster.client())
+    monkeypatch.setattr("tiflow.cli.common.connection._new_client", lambda *_: cluster.client())
 
     def run(line: str, code: int = 0) -> tuple[str, str]:
         actual = main(["job", *shlex.split(line)])

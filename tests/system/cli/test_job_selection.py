@@ -166,7 +166,7 @@ def test_the_project_of_the_context_limits_the_jobs(
 ):
     monkeypatch.setenv("TIFLOW_PROJECT", "red")
     client = cluster.client()
-    monkeypatch.setattr("tiflow.cli.connection._new_client", lambda *_: nullcontext(client))
+    monkeypatch.setattr("tiflow.cli.common.connection._new_client", lambda *_: nullcontext(client))
 
     for projects, ids in ([], ["new-red"]), (["--project", "*"], ["default:new-label", "new-red"]):
         for command in ["list"], ["cancel", "--all", "--dry-run"]:

@@ -13,10 +13,10 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tiflow.cli import connection
+from tiflow.cli.common import connection
+from tiflow.cli.common.output import BROKEN_PIPE
 from tiflow.cli.job.log_printer import LogPrinter
 from tiflow.cli.main import main
-from tiflow.cli.output import BROKEN_PIPE
 
 Run = Callable[..., tuple[bytes, bytes]]
 

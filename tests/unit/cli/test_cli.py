@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from tiflow import __version__
 from tiflow.base.terminal import size
+from tiflow.cli.common.output import span
+from tiflow.cli.common.tasks import Task
 from tiflow.cli.main import COMMANDS, cli, main
-from tiflow.cli.output import span
-from tiflow.cli.tasks import Task
 from tiflow.client.display.progress import Rate, counts
 from tiflow.errors import NotFound
 from tiflow.views.health import diagnose
@@ -141,7 +141,7 @@ def test_a_mistake_is_one_line_and_an_exit_code(run: Run, args: str, code: int, 
 
 @pytest.mark.parametrize("before", [True, False], ids=["before the command", "after it"])
 def test_an_unreachable_cluster_is_one_line_and_an_exit_code(run: Run, monkeypatch: pytest.MonkeyPatch, before: bool):
-    monkeypatch.setattr("tiflow.cli.connection.REFUSED_S", 0.1)
+    monkeypatch.setattr("tiflow.cli.common.connection.REFUSED_S", 0.1)
     addresses = ["--master-addrs", "127.0.0.1:1,127.0.0.1:2"]
 
     code, out, err = run(*addresses, "job", "list") if before else run("job", "list", *addresses)
@@ -154,7 +154,7 @@ def test_an_unreachable_cluster_is_one_line_and_an_exit_code(run: Run, monkeypat
 
 
 def test_reads_the_masters_from_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.cli.connection.REFUSED_S", 0.1)
+    monkeypatch.setattr("tiflow.cli.common.connection.REFUSED_S", 0.1)
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", "127.0.0.1:3")
 
     assert "no master answered at 127.0.0.1:3: " in run("raft", "status")[2]

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tiflow import Client, InvalidArgument
-from tiflow.cli import dev
 from tiflow.cli.main import main
+from tiflow.cli.servers import dev
 from tiflow.client.contexts import config_path, context_names, edit_config, read_config
 from tiflow.security.files import write_file
 from tiflow.security.tokens import new_token, saved_token_path
@@ -38,7 +38,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("TIFLOW_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setattr("tiflow.cli.connection.REFUSED_S", 0.01)
+    monkeypatch.setattr("tiflow.cli.common.connection.REFUSED_S", 0.01)
     monkeypatch.chdir(tmp_path)
     write_file(config_path(), FILE.encode())
     write_file(config_path().with_name("test.token"), TOKENS["test"].encode())

@@ -10,9 +10,9 @@ import pytest
 
 from tiflow import Client
 from tiflow.base.values import parse_address
-from tiflow.cli import dev
-from tiflow.cli.dev import Cluster, _plan
 from tiflow.cli.main import main
+from tiflow.cli.servers import dev
+from tiflow.cli.servers.dev import Cluster, _plan
 from tiflow.errors import FailedPrecondition
 from tiflow.security.files import write_file
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tests.support.replica import context_of, lone_replica
 from tiflow import __version__
-from tiflow.cli.doctor import _show
+from tiflow.cli.admin.doctor import _show
 from tiflow.client.doctor import facts
 from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts

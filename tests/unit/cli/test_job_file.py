@@ -7,7 +7,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.cli.job_file import errors_name
+from tiflow.cli.common.job_file import errors_name
 from tiflow.client.submission import check
 from tiflow.errors import InvalidArgument
 from tiflow.framework import JobMaster, types

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.cli.job_file import load
+from tiflow.cli.common.job_file import load
 from tiflow.errors import InvalidArgument
 from tiflow.exec.data import logs
 

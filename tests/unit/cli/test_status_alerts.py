@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from tiflow.cli import status
+from tiflow.cli.admin import status
 from tiflow.views.alerts import alerts_of
 from tiflow.views.overview import ClusterOverview, Problem, Throughput
 from tiflow.views.records import HoldInfo, MasterInfo, MetadataInfo

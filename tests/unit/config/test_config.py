@@ -8,8 +8,8 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import fields
 
-from tiflow.cli.executor import executor
-from tiflow.cli.master import master
+from tiflow.cli.servers.executor import executor
+from tiflow.cli.servers.master import master
 from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.master import MasterConfig, load_master, metadata_warning
 from tiflow.config.settings import prepare_data_dir

@@ -2,7 +2,7 @@
 
 import click
 
-from tiflow.cli.command import LazyGroup
+from tiflow.cli.common.command import LazyGroup
 
 COMMANDS = {
     "run": "tiflow.cli.job.submission:run",

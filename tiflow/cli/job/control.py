@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, print_data
+from tiflow.cli.common.several import for_each
+from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
 from tiflow.cli.job.text import verdict
-from tiflow.cli.names import JOB
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, print_data
-from tiflow.cli.several import for_each
-from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
 
 if TYPE_CHECKING:

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.base.terminal import size
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, is_wide, print_fields, print_table, span, when
+from tiflow.cli.common.several import for_each
 from tiflow.cli.job.text import cell, cell_text, task_name, took
-from tiflow.cli.names import JOB
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_wide, print_fields, print_table, span, when
-from tiflow.cli.several import for_each
 from tiflow.errors import NotFound
 
 if TYPE_CHECKING:

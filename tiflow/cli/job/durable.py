@@ -7,14 +7,14 @@ import click
 from msgspec import DecodeError, json
 
 from tiflow.base.terminal import size
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB, SCHEDULE
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, is_wide, json_line, note, print_data, print_table, span, when
 from tiflow.cli.job.records import SentSignal
 from tiflow.cli.job.submission import follow_job, print_id
 from tiflow.cli.job.text import cell_text, verdict
-from tiflow.cli.names import JOB, SCHEDULE
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_wide, json_line, note, print_data, print_table, span, when
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from typing import Any, TypeVar
 
 import click
 
-from tiflow.cli.connection import connect
-from tiflow.cli.names import PROJECT, SCHEDULE
-from tiflow.cli.options import given
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import PROJECT, SCHEDULE
+from tiflow.cli.common.options import given
 from tiflow.errors import InvalidArgument
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, is_wide, note, print_data, print_table, when
 from tiflow.cli.job.filters import filter_options, list_arguments, scope
 from tiflow.cli.job.text import percent, short_reason, took
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_wide, note, print_data, print_table, when
 
 if TYPE_CHECKING:
     from tiflow.views.records import JobInfo

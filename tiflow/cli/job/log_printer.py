@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import byte_printer, echo, iso_time, note, print_record
+from tiflow.cli.common.tasks import Task
 from tiflow.cli.job.records import LogRecord
 from tiflow.cli.job.task_list import PAGE, each_task, groups_of
 from tiflow.cli.job.text import task_name
-from tiflow.cli.options import given
-from tiflow.cli.output import byte_printer, echo, iso_time, note, print_record
-from tiflow.cli.tasks import Task
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.spec.model import MASTER_GROUP
 

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.base.values import parse_duration_ms
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.output import end_with_reader, note
+from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
 from tiflow.cli.job.text import task_name
-from tiflow.cli.names import JOB
-from tiflow.cli.output import end_with_reader, note
-from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import InvalidArgument, NotFound, escape
 
 if TYPE_CHECKING:

@@ -7,13 +7,13 @@ from pathlib import Path
 import click
 
 from tiflow.base.terminal import size
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect
-from tiflow.cli.names import JOB
-from tiflow.cli.options import given
-from tiflow.cli.output import byte_printer, echo, print_data, print_error, print_table, when
-from tiflow.cli.paths import OutputPath
-from tiflow.cli.tasks import Task, TaskType
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import byte_printer, echo, print_data, print_error, print_table, when
+from tiflow.cli.common.paths import OutputPath
+from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition
 
 
@@ -39,7 +39,7 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
       tiflow job files nightly
       tiflow job files nightly --task 3 --to reports
     """
-    from tiflow.cli.progress import copying
+    from tiflow.cli.common.progress import copying
 
     index = None
     if task is not None:

@@ -10,14 +10,14 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import FORMATS, given
+from tiflow.cli.common.output import echo, is_wide, json_line, note, print_record, print_table
+from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import cell, task_name
-from tiflow.cli.names import JOB
-from tiflow.cli.options import FORMATS, given
-from tiflow.cli.output import echo, is_wide, json_line, note, print_record, print_table
-from tiflow.cli.paths import OutputPath
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
 
 if TYPE_CHECKING:

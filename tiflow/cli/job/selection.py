@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from tiflow.cli.command import PROJECT_HINT
-from tiflow.cli.connection import connect
+from tiflow.cli.common.command import PROJECT_HINT
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import dry_run_option
+from tiflow.cli.common.output import echo, note, print_data
+from tiflow.cli.common.several import for_each
 from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
 from tiflow.cli.job.listing import print_jobs
-from tiflow.cli.names import JOB
-from tiflow.cli.options import dry_run_option
-from tiflow.cli.output import echo, note, print_data
-from tiflow.cli.several import for_each
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 if TYPE_CHECKING:

@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect
-from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, local_time, print_data, print_table
-from tiflow.cli.several import for_each_titled
-from tiflow.cli.tasks import Task, TaskType
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.output import echo, local_time, print_data, print_table
+from tiflow.cli.common.several import for_each_titled
+from tiflow.cli.common.tasks import Task, TaskType
 
 if TYPE_CHECKING:
     from tiflow.views.records import Explanation, JobEvent

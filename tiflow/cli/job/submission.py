@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.job_file import errors_name, load, set_options
+from tiflow.cli.common.names import JOB, PROJECT
+from tiflow.cli.common.options import dry_run_option, given
+from tiflow.cli.common.output import echo, note, print_data
 from tiflow.cli.job.failures import summary
 from tiflow.cli.job.results import open_results, output_option, show_results, write_results
 from tiflow.cli.job.text import verdict
-from tiflow.cli.job_file import errors_name, load, set_options
-from tiflow.cli.names import JOB, PROJECT
-from tiflow.cli.options import dry_run_option, given
-from tiflow.cli.output import echo, note, print_data
 from tiflow.spec.names import qualified
 
 if TYPE_CHECKING:

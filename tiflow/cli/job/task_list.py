@@ -10,13 +10,13 @@ import click
 from msgspec.structs import replace
 
 from tiflow.base.terminal import size
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import EXECUTOR, JOB
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, is_live, is_wide, note, print_data, print_fields, print_table, span, when
+from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.text import cell, cell_text, task_name
-from tiflow.cli.names import EXECUTOR, JOB
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_live, is_wide, note, print_data, print_fields, print_table, span, when
-from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import InvalidArgument, NotFound
 
 if TYPE_CHECKING:

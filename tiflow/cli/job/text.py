@@ -2,11 +2,11 @@
 
 from typing import TYPE_CHECKING
 
-from tiflow.cli.output import span
+from tiflow.cli.common.output import span
 from tiflow.errors import escape
 
 if TYPE_CHECKING:
-    from tiflow.cli.tasks import Task
+    from tiflow.cli.common.tasks import Task
     from tiflow.client.results import Result
     from tiflow.views.attempts import Attempt, ErrorGroup
     from tiflow.views.records import JobInfo, TaskInfo

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.base.values import parse_duration_ms
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.output import echo, json_line, note, print_data, print_table, span, when
+from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.job.text import task_name
-from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, json_line, note, print_data, print_table, span, when
-from tiflow.cli.paths import OutputPath
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:

@@ -1,0 +1,92 @@
+"""`tiflow audit`."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common.command import CommandGroup
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.output import echo, local_time, print_data, print_record, print_table, shows_data
+
+if TYPE_CHECKING:
+    from tiflow.security.audit import AuditCheck, AuditLine
+
+SINCE_MS_MAX = 3_650 * 86_400_000
+
+
+@click.group(invoke_without_command=True, cls=CommandGroup)
+@click.option("--by", default="", metavar="NAME", help="Only calls of this caller.")
+@click.option("--project", default="", metavar="NAME", help="Only calls about this project.")
+@click.option("--refused", is_flag=True, help="Only calls that were not allowed.")
+@click.option("--since", default="1d", metavar="DURATION", help="Only recent calls. Default: 1d.")
+@click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Newest lines. Default: 100; 0: all.")
+@click.pass_context
+def audit(
+    ctx: click.Context,
+    by: str,
+    project: str,
+    refused: bool,
+    since: str,
+    limit: int,
+) -> None:
+    """Show the audit logs of all masters, the oldest line first.
+
+    They have each write, each refusal, and each reading of secrets, results and backups. With --json, each line is an
+    object that also has the proof of the caller and the revision.
+
+    \b
+    Examples:
+      tiflow audit --by ops --since 1d
+      tiflow audit verify
+    """
+    if ctx.invoked_subcommand is not None:
+        return
+    from tiflow.base.values import parse_duration_ms
+
+    since_s = parse_duration_ms(since, "--since", 1, SINCE_MS_MAX) / 1_000
+    lines = connect().audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)
+    if shows_data():
+        for line in lines:
+            print_record(line, line.object)
+    else:
+        print_table(("TIME", "BY", "FROM", "METHOD", "OBJECT", "PROJECT", "OUTCOME"), map(_row, lines))
+    if 0 < limit == len(lines):
+        echo(f"these are the newest {limit} lines; --limit 0 shows all", err=True)
+    for message in lines.missing:
+        echo(f"warning: {message}", err=True)
+
+
+@audit.command()
+def verify() -> int:
+    """Check that no line was changed, removed or inserted. Exit with 1 otherwise.
+
+    \b
+    Example: tiflow audit verify
+    """
+    checks = connect().audit.verify()
+    if not print_data(checks):
+        rows = ((one.master, one.lines, one.head[:16] or "-", _state(one)) for one in checks)
+        print_table(("MASTER", "LINES", "LAST HASH", "STATE"), rows)
+    return int(any(one.problems for one in checks))
+
+
+def _state(check: "AuditCheck") -> str:
+    state = "; ".join(check.problems) or "intact"
+    if check.power_cuts:
+        state += f" (power cuts that may have lost lines: {check.power_cuts})"
+    return state
+
+
+def _row(line: "AuditLine") -> list[str]:
+    who = line.principal if line.kind == "user" else f"{line.kind} {line.principal}".strip()
+    outcome = line.outcome + f" ({line.count} times)" * (line.count > 1)
+    cells = (
+        local_time(int(line.time.timestamp() * 1_000))[:19],
+        who,
+        line.peer,
+        line.method,
+        line.object,
+        line.project,
+        outcome,
+    )
+    return [cell or "-" for cell in cells]

@@ -1,0 +1,192 @@
+"""`tiflow cert`: a certificate authority in a directory, for one cluster."""
+
+from pathlib import Path
+
+import click
+
+from tiflow.cli.access.token import ROLE, projects_option
+from tiflow.cli.common.command import Group
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.output import echo, print_data, print_fields
+from tiflow.cli.common.paths import OutputPath, hide_from_tasks
+from tiflow.errors import InvalidArgument
+
+
+@click.group(cls=Group)
+def cert() -> None:
+    """Create, rotate and revoke TLS certificates.
+
+    \b
+    Create an authority, and give both of its files to each master:
+      tiflow cert ca certs
+    Or keep ca-key.pem to yourself, and issue each certificate:
+      tiflow cert issue certs m0 --kind master --host ip0
+      tiflow cert issue certs e0 --kind executor --host ip3
+      tiflow cert issue certs ops --role admin
+    """
+
+
+@cert.command(local=True)
+@click.argument("directory", type=OutputPath(path_type=Path))
+@click.option(
+    "--days", default=3_650, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 3650."
+)
+def ca(directory: Path, days: int) -> None:
+    """Create a certificate authority.
+
+    Writes DIRECTORY/ca.pem and its private key, ca-key.pem.
+
+    \b
+    Example: tiflow cert ca certs
+    """
+    from tiflow.security import certificates
+
+    path = certificates.create_authority(directory, days)
+    hide_from_tasks(directory / "ca-key.pem")
+    _show({"ca_path": str(path)})
+
+
+@cert.command(local=True)
+@click.argument("directory", type=OutputPath(path_type=Path))
+@click.argument("name")
+@click.option("--kind", type=click.Choice(("master", "executor", "user")), default="user", help="Default: user.")
+@click.option("--role", type=ROLE, help="Role of a user; see `tiflow token --help`.")
+@projects_option
+@click.option("--cluster", default="default", metavar="NAME", help="Name of the cluster, if several share the CA.")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="Address or name at which others reach the process; may be repeated. Not for users.",
+)
+@click.option(
+    "--days", default=365, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 365."
+)
+@click.option(
+    "--after-revocation",
+    type=click.IntRange(1, 2**47),
+    metavar="N",
+    help="For a name that was revoked: the number that `tiflow cert revoke` has printed.",
+)
+def issue(
+    directory: Path,
+    name: str,
+    kind: str,
+    role: str | None,
+    projects: tuple[str, ...],
+    cluster: str,
+    hosts: tuple[str, ...],
+    days: int,
+    after_revocation: int | None,
+) -> None:
+    """Issue a certificate.
+
+    Writes DIRECTORY/NAME.pem, with the common name NAME, and its private key NAME-key.pem. Replaces existing files.
+
+    \b
+    Examples:
+      tiflow cert issue certs m0 --kind master --host 10.0.0.10 --host m0.example.org
+      tiflow cert issue certs ops --role operator
+    """
+    from tiflow.security import certificates
+    from tiflow.security.principal import USER, Principal, check_role
+
+    if kind == USER and (hosts or not role):
+        raise InvalidArgument(
+            "the certificate of a user needs --role and has no --host; for a process, add --kind master or "
+            "--kind executor"
+        )
+    if kind != USER and (role or projects or not hosts):
+        raise InvalidArgument(f"--kind = {kind}: needs --host, and has no --role and no --project")
+    if role:
+        check_role(role, projects, tuple(ROLE.choices))
+    principal = Principal(
+        kind, name, role or "", projects, issued_at_ms=after_revocation + 1 if after_revocation else 0
+    )
+    paths = certificates.issue(directory, principal, hosts, days, cluster)
+    hide_from_tasks(paths.key_path)  # also after a renewal, because running tasks see the new file
+    _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path})
+
+
+@cert.command()
+@click.argument("name")
+def revoke(name: str) -> None:
+    """Revoke the certificates of a user or an executor.
+
+    Its open streams end, and the tasks of an executor run elsewhere. A new certificate for the name needs the number
+    that this prints. Those of masters cannot be revoked.
+
+    \b
+    Example: tiflow cert revoke e7
+    """
+    client = connect()
+    tokens = [
+        one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
+    ]
+    is_executor = name in {one.name for one in client.executors()}
+    number = client.revoke_certificates(name)
+    for id in tokens:
+        echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
+    if not (is_executor or tokens):
+        echo(f"warning: no executor has the name {name}; if it is that of a user, check its spelling", err=True)
+    if not print_data({"name": name, "revocation": number}):
+        echo(
+            f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`"
+        )
+
+
+@cert.command()
+@click.argument("directory", type=OutputPath(path_type=Path))
+@click.option(
+    "--from",
+    "old",
+    type=click.Path(path_type=Path),
+    metavar="DIRECTORY",
+    help="Begin. The directory has ca.pem and ca-key.pem of the current CA.",
+)
+@click.option("--finish", is_flag=True, help="Retire the old CA. Refuses while a process or a token needs it.")
+@click.option(
+    "--ignore",
+    "ignored",
+    multiple=True,
+    metavar="NAME",
+    help="A master, an executor or a token that may be locked out; may contain *, and may be repeated.",
+)
+@click.option(
+    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
+)
+def rotate(
+    directory: Path, old: Path | None, finish: bool, ignored: tuple[str, ...], timeout_s: float | None
+) -> None:
+    """Replace the certificate authority while the cluster runs.
+
+    Each of the two steps writes files into DIRECTORY, and waits until you have installed them. The first step creates
+    a CA there, unless the directory has one. It is safe to interrupt and repeat a step.
+
+    \b
+    Example:
+      tiflow cert rotate new-certs --from certs
+      tiflow cert rotate new-certs --finish
+    """
+    from tiflow.cli.access.rotation import Rotation
+
+    if finish == (old is not None):
+        raise InvalidArgument("use either --from to begin a rotation, or --finish to end it")
+    rotation = Rotation(connect()._masters, timeout_s, ignored)
+    if old is None:
+        fingerprint = rotation.finish_authority(directory)
+        message = "the old CA is retired"
+    else:
+        fingerprint = rotation.begin_authority(directory, old)
+        message = (
+            "masters and executors use the new CA. Now give each client a new token, and replace its ca.pem and its "
+            f"certificate if it has them. Then run `tiflow cert rotate {directory} --finish`"
+        )
+    if not print_data({"authority": fingerprint}):
+        echo(message)
+
+
+def _show(paths: dict[str, str]) -> None:
+    if not print_data(paths):
+        print_fields((name.replace("_", "-"), path) for name, path in paths.items())

@@ -1,0 +1,260 @@
+"""`tiflow config`: contexts."""
+
+import os
+import sys
+from typing import Any
+
+import click
+import msgspec
+from msgspec import Struct
+
+from tiflow.base.values import is_local_address, parse_addresses
+from tiflow.cli.common.command import Group
+from tiflow.cli.common.names import CONTEXT, PROJECT
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table
+from tiflow.cli.common.paths import hide_from_tasks
+from tiflow.cli.common.several import Deleted, for_each
+from tiflow.client.contexts import PATHS, Config, Context, check_context, config_path, edit_config, read_config
+from tiflow.client.target import choose
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.security.tokens import CHARS_MAX, checked, parse, read_token
+from tiflow.spec.rules import check_id
+
+
+class ContextInfo(Struct, frozen=True):
+    """A context without its token. "": not set."""
+
+    name: str
+    current: bool
+    master_addrs: tuple[str, ...]
+    project: str
+    ca_path: str
+    cert_path: str
+    key_path: str
+    token_file: str
+    token_id: str  #: of the stored token, as in `tiflow token list`
+
+
+@click.group(cls=Group)
+def config() -> None:
+    """Save clusters with their credentials as contexts, and switch between them.
+
+    \b
+    Commands and tiflow.Client use the first of:
+      1. --context or --master-addrs
+      2. $TIFLOW_CONTEXT or $TIFLOW_MASTER_ADDRS
+      3. the current context, in ~/.config/tiflow/config.toml
+      4. `tiflow dev`, or 127.0.0.1:10240
+
+    \b
+    Example:
+      tiflow config set-context prod --master-addrs ip0:10240 --ca-path ca.pem --token-stdin
+      tiflow config use-context prod
+    """
+
+
+@config.command(name="set-context", local=True)
+@click.argument("name", type=CONTEXT)
+@click.option("--master-addrs", metavar="HOST:PORT,...", help="The masters. Name all of them.")
+@click.option("--ca-path", type=click.Path(), metavar="FILE", help="CA certificate of a cluster with TLS (PEM).")
+@click.option("--cert-path", type=click.Path(), metavar="FILE", help="Your certificate (PEM).")
+@click.option("--key-path", type=click.Path(), metavar="FILE", help="Private key of your certificate (PEM).")
+@click.option("--token-file", type=click.Path(), metavar="FILE", help="File with your token; read at each use.")
+@click.option("--token-stdin", is_flag=True, help="Ask for the token, or read it from stdin, and store it.")
+@click.option("--project", type=PROJECT, metavar="NAME", help="Project of jobs and schedules that name none.")
+def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
+    """Create or change a context.
+
+    Options that are not given keep their values. An empty value removes one, and --token-file "" removes any token.
+
+    \b
+    Examples:
+      tiflow config set-context prod --master-addrs ip0:10240 --ca-path ca.pem --token-stdin
+      tiflow config set-context prod --project research
+    """
+    changes = _changes({key: value for key, value in options.items() if value is not None}, token_stdin)
+    with edit_config() as document:
+        table = document.setdefault("contexts", {}).setdefault(name, {})
+        is_new = not table
+        is_moved = set(changes.get("master-addrs", ())).isdisjoint(table.get("master-addrs", ()))
+        has_old_token = "token" not in changes and (table.get("token") or table.get("token-file"))
+        if "master-addrs" in changes and is_moved and has_old_token:
+            echo("warning: the old token goes to the new masters; --token-stdin replaces it", err=True)
+        for key, value in changes.items():
+            if value:
+                table[key] = value
+            elif key in table:
+                del table[key]
+        if is_new:  # errors then name the option, and not a key that the file does not have
+            check_context(name, msgspec.convert(table.unwrap(), Context), "--")
+    from tiflow.security.tokens import ClientToken
+
+    saved = read_config()
+    info = _info(saved, name)
+    is_local = all(is_local_address(one) for one in info.master_addrs)
+    context = saved.contexts[name]
+    hide_from_tasks(context.token_file, context.key_path)  # the file of the contexts is hidden already
+    names_authority = ClientToken((), context.token, context=name, file=context.token_file).authority()
+    if not (info.ca_path or is_local or names_authority) and (info.token_id or info.token_file):
+        echo("warning: a token is sent to other machines only with TLS; set --ca-path", err=True)
+    if not print_data(info):
+        echo(f"{'created' if is_new else 'changed'} context {name}")
+        if not info.current:
+            note(f"to make it the current one: tiflow config use-context {name}")
+
+
+def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:
+    """Check the options, and return the new values by their keys in the file."""
+    changes: dict[str, Any] = {key.replace("_", "-"): value for key, value in options.items()}
+    for key in (one.replace("_", "-") for one in PATHS if options.get(one)):
+        if parse(changes[key])[0]:
+            raise InvalidArgument(f"--{key}: must be a file, got a token; use --token-stdin")
+        changes[key] = path = os.path.abspath(os.path.expanduser(changes[key]))
+        if not (os.path.isfile(path) and os.access(path, os.R_OK)):
+            raise InvalidArgument(f"--{key} = {path}: cannot be read; name an existing file")
+    if "master-addrs" in changes:
+        changes["master-addrs"] = list(parse_addresses(changes["master-addrs"], "--master-addrs"))
+    if changes.get("project"):
+        check_id("--project", changes["project"])
+    if changes.get("token-file"):
+        if token_stdin:
+            raise click.UsageError("give either --token-file or --token-stdin")
+        read_token(changes["token-file"], "--token-file")
+    if token_stdin:
+        is_asked = sys.stdin.isatty()
+        text = click.prompt("token", hide_input=True, err=True) if is_asked else sys.stdin.read(2 * CHARS_MAX)
+        return changes | {"token": checked(text, "stdin"), "token-file": ""}
+    return changes | {"token": ""} if "token-file" in changes else changes
+
+
+@config.command(name="use-context", local=True)
+@click.argument("name", type=CONTEXT, required=False)
+@click.option("--none", is_flag=True, help="Use no context: `tiflow dev`, or 127.0.0.1:10240.")
+def use_context(name: str | None, none: bool) -> None:
+    """Make a context the current one, in all your terminals.
+
+    For one terminal only, set TIFLOW_CONTEXT instead.
+
+    \b
+    Example: tiflow config use-context prod
+    """
+    if (name is not None) == none:
+        raise click.UsageError("give either the name of a context or --none")
+    with edit_config() as document:
+        if name is None:
+            document.pop("current-context", None)
+        else:
+            _info(read_config(), name)
+            document["current-context"] = name
+    info = None if name is None else _info(read_config(), name)
+    if not print_data(info):
+        echo(f"the current context is {name}: {', '.join(info.master_addrs)}" if info else "no context is current")
+    _warn_if_overridden(name or "")
+
+
+@config.command(name="current-context", local=True)
+def current_context() -> None:
+    """Print the context that commands use in this terminal. Exit with 3 if they use none.
+
+    \b
+    Example: tiflow config current-context
+    """
+    name, settings = choose(Context(parse_addresses(given().master_addrs, "--master-addrs")), given().context or None)
+    if not name:
+        raise NotFound(f"no context is in use; commands go to {', '.join(settings.master_addrs)}")
+    if not print_data(_info(read_config(), name)):
+        echo(name)
+
+
+@config.command(name="list", local=True, reads=True)
+def list_() -> None:
+    """List the contexts.
+
+    \b
+    Example: tiflow config list
+    """
+    saved = read_config()
+    infos = tuple(_info(saved, name) for name in sorted(saved.contexts))
+    if not print_data(infos):
+        print_table(("NAME", "CURRENT", "MASTERS", "PROJECT", "PROOF", "CA"), map(_row, infos), wide=["CA"])
+        if not infos:
+            note("there are no contexts; `tiflow config set-context` creates one")
+    _warn_if_overridden(saved.current_context)
+
+
+@config.command(local=True, reads=True)
+@click.argument("names", nargs=-1, type=CONTEXT, metavar="[NAME]...")
+def view(names: tuple[str, ...]) -> None:
+    """Show all settings of some or all contexts. Tokens are hidden.
+
+    \b
+    Example: tiflow config view prod
+    """
+    saved = read_config()
+    infos = tuple(_info(saved, name) for name in names or sorted(saved.contexts))
+    if print_data(infos[0] if len(names) == 1 else infos):
+        return
+    print_fields([("file", config_path())])
+    for one in infos:
+        echo()
+        print_fields(
+            [
+                ("name", f"{one.name} (current)" if one.current else one.name),
+                ("master-addrs", ",".join(one.master_addrs)),
+                ("project", one.project),
+                *((key.replace("_", "-"), getattr(one, key)) for key in PATHS),
+                ("token", one.token_id and f"hidden; its id is {one.token_id}"),
+            ]
+        )
+
+
+@config.command(name="delete-context", local=True)
+@click.argument("names", nargs=-1, required=True, type=CONTEXT, metavar="NAME...")
+def delete_context(names: tuple[str, ...]) -> int:
+    """Delete contexts. Their tokens stay valid until they are revoked.
+
+    \b
+    Example: tiflow config delete-context staging
+    """
+
+    def delete(name: str) -> Deleted:
+        with edit_config() as document:
+            if document.get("contexts", {}).pop(name, None) is None:
+                raise _not_found(name)
+            if document.get("current-context") == name:
+                del document["current-context"]
+                echo(f"warning: {name} was the current context; now there is none", err=True)
+        return Deleted(name)
+
+    return for_each(names, delete, lambda one: echo(f"deleted context {one.name}"))
+
+
+def _info(saved: Config, name: str) -> ContextInfo:
+    if (one := saved.contexts.get(name)) is None:
+        raise _not_found(name)
+    paths = {key: getattr(one, key) for key in PATHS}
+    token_id = one.token and (parse(one.token)[0] or "unknown")
+    return ContextInfo(name, name == saved.current_context, one.master_addrs, one.project, token_id=token_id, **paths)
+
+
+def _not_found(name: str) -> NotFound:
+    return NotFound(f"context {name} not found; `tiflow config list` lists the contexts")
+
+
+def _row(one: ContextInfo) -> tuple[str, ...]:
+    proof = "token" if one.token_id else "token file" if one.token_file else "certificate" if one.cert_path else "-"
+    masters = ",".join(one.master_addrs)
+    return one.name, "*" if one.current else "-", masters, one.project or "-", proof, one.ca_path or "-"
+
+
+def _warn_if_overridden(current: str) -> None:
+    """Say so if commands in this terminal would not use the current context."""
+    try:
+        name, settings = choose(Context())
+    except InvalidArgument as error:
+        echo(f"warning: {error}", err=True)
+        return
+    if name != current:
+        used = f"{name} (TIFLOW_CONTEXT)" if name else f"{','.join(settings.master_addrs)} (TIFLOW_MASTER_ADDRS)"
+        echo(f"warning: commands in this terminal use {used}, not the current context", err=True)

@@ -1,0 +1,163 @@
+"""`tiflow project`: quotas and shares of the slots."""
+
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.base.terminal import known_size
+from tiflow.cli.common.command import Group
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import PROJECT
+from tiflow.cli.common.output import echo, print_data, print_table
+from tiflow.cli.common.several import Deleted, for_each
+
+if TYPE_CHECKING:
+    from tiflow.views.records import ProjectInfo
+
+QUOTA = click.IntRange(0, 1_000_000_000)
+
+
+@click.group(cls=Group)
+def project() -> None:
+    """Manage projects: quotas and shares of the slots.
+
+    A job file sets `project = "NAME"`. Other jobs belong to the project of your context or token, or to `default`.
+
+    \b
+    Example: tiflow project set research --slots 40 --weight 3
+    """
+
+
+@project.command(name="set")
+@click.argument("name", type=PROJECT)
+@click.option(
+    "--slots", type=QUOTA, metavar="N", help="Maximum number of running tasks; the rest wait. 0: unlimited."
+)
+@click.option("--tasks", type=QUOTA, metavar="N", help="Maximum number of waiting tasks. 0: unlimited.")
+@click.option("--jobs", type=QUOTA, metavar="N", help="Maximum number of unfinished jobs. 0: unlimited.")
+@click.option(
+    "--weight", type=click.IntRange(1, 1_000), metavar="W", help="Weight of its share of the slots. Default: 1."
+)
+@click.option(
+    "--data-max",
+    metavar="SIZE",
+    help="Maximum size of its large values, items and files, such as 100GiB. 0: data.quota of the masters.",
+)
+@click.option(
+    "--memory-max",
+    metavar="SIZE",
+    help="Maximum memory of its jobs, results and steps in the masters, such as 1GiB. 0: the default.",
+)
+def set_(
+    name: str,
+    slots: int | None,
+    tasks: int | None,
+    jobs: int | None,
+    weight: int | None,
+    data_max: str | None,
+    memory_max: str | None,
+) -> None:
+    """Create or change a project. Options that are not given keep their values.
+
+    New jobs that would exceed a quota are refused, and running jobs wait for room. Projects that compete for slots at
+    the same priority get them in proportion to their weights.
+
+    \b
+    Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
+    """
+    from tiflow.base.values import parse_bytes
+
+    data_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
+    memory_bytes = None if memory_max is None else parse_bytes(memory_max, "--memory-max", minimum=0)
+    info = connect().projects.set(
+        name, slots=slots, tasks=tasks, jobs=jobs, weight=weight, data_max=data_bytes, memory_max=memory_bytes
+    )
+    _show([info], info)
+
+
+@project.command(name="list", reads=True, stale=True)
+def list_() -> None:
+    """List projects with their usage and quotas.
+
+    \b
+    Example: tiflow project list
+    """
+    projects = connect().projects.list()
+    _show(list(projects), projects)
+
+
+@project.command(reads=True, stale=True)
+@click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
+def get(names: tuple[str, ...]) -> int:
+    """Show projects with their usage and quotas.
+
+    \b
+    Example: tiflow project get research
+    """
+    found: list[ProjectInfo] = []
+    code = for_each(names, connect().projects.get, found.append)
+    if found:
+        _show(found, found)
+    return code
+
+
+@project.command()
+@click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask on a terminal.")
+def delete(names: tuple[str, ...], yes: bool) -> int:
+    """Delete projects with their tokens, secrets, schedules and jobs.
+
+    All jobs must have ended. A token with several projects loses the deleted ones. `default` is reset instead.
+
+    \b
+    Example: tiflow project delete research
+    """
+    if not yes and sys.stdin.isatty():
+        question = f"Delete {', '.join(names)} for good, with all tokens, secrets, schedules, jobs and results?"
+        if not click.confirm(question, err=True):
+            raise click.ClickException("not confirmed; nothing has changed")
+
+    def delete_one(name: str) -> Deleted:
+        connect().projects.delete(name)
+        return Deleted(name)
+
+    return for_each(names, delete_one, lambda one: echo(f"deleted project {one.name}"))
+
+
+def _show(projects: "list[ProjectInfo]", value: object) -> None:
+    if print_data(value):
+        return
+    print_table(
+        (
+            "NAME",
+            "WEIGHT",
+            "RUNNING",
+            "MAX RUNNING",
+            "WAITING",
+            "MAX WAITING",
+            "JOBS",
+            "MAX JOBS",
+            "MEMORY",
+            "MAX MEMORY",
+            "DATA",
+            "MAX DATA",
+        ),
+        [
+            (
+                one.name,
+                one.weight,
+                one.running,
+                one.slots_max or "-",
+                one.waiting,
+                one.tasks_max or "-",
+                one.jobs,
+                one.jobs_max or "-",
+                known_size(one.memory_bytes),
+                known_size(one.memory_quota_bytes),
+                known_size(one.data_bytes),
+                known_size(one.data_quota_bytes),
+            )
+            for one in projects
+        ],
+    )

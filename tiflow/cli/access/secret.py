@@ -1,0 +1,101 @@
+"""`tiflow secret`."""
+
+import sys
+
+import click
+
+from tiflow.cli.common.command import Group
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import SECRET
+from tiflow.cli.common.output import echo, print_data, print_table, when
+from tiflow.cli.common.several import Deleted, for_each
+
+
+@click.group(cls=Group)
+def secret() -> None:
+    """Store the secrets of jobs.
+
+    The name of a secret is PROJECT/NAME, and all jobs of that project can use it. Tasks get it as an environment
+    variable. No command shows its value.
+
+    \b
+    Example:
+      tiflow secret put payroll/db
+    In a job file:
+      project = "payroll"
+      [secrets]
+      DB_PASSWORD = "payroll/db"
+    """
+
+
+@secret.command()
+@click.argument("name", type=SECRET)
+def put(name: str) -> None:
+    """Create or replace a secret.
+
+    Asks for the value, or reads it from stdin without its last newline. Tasks that are already placed keep the old
+    value.
+
+    \b
+    Example: tiflow secret put payroll/db < password.txt
+    """
+    from tiflow.spec.model import SECRET_BYTES_MAX
+    from tiflow.spec.secrets import project_of, value_of
+
+    project_of(name)
+    if sys.stdin.isatty():
+        value = click.prompt(f"value of {name}", hide_input=True, err=True)
+    else:
+        value = value_of(sys.stdin.buffer.read(SECRET_BYTES_MAX + 2), "stdin")
+    info = connect().secrets.put(name, value)
+    if not print_data(info):
+        echo(f"secret {name} is stored")
+
+
+@secret.command(name="list", reads=True)
+def list_() -> None:
+    """List secrets, without their values.
+
+    \b
+    Example: tiflow secret list
+    """
+    secrets = connect().secrets.list()
+    if not print_data(secrets):
+        rows = ((one.name, "ok" if one.has_key else "key lost", when(one.changed_at_ms), one.by) for one in secrets)
+        print_table(("NAME", "STATE", "CHANGED", "BY"), rows)
+
+
+@secret.command()
+@click.argument("names", nargs=-1, required=True, type=SECRET, metavar="NAME...")
+def delete(names: tuple[str, ...]) -> int:
+    """Delete secrets. Tasks that need them fail from now on.
+
+    \b
+    Example: tiflow secret delete payroll/db
+    """
+
+    def delete_one(name: str) -> Deleted:
+        connect().secrets.delete(name)
+        return Deleted(name)
+
+    return for_each(names, delete_one, lambda one: echo(f"secret {one.name} is deleted"))
+
+
+@secret.command(name="rotate-key")
+@click.option(
+    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
+)
+def rotate_key(timeout_s: float | None) -> None:
+    """Encrypt all secrets with a new key, and delete the old key.
+
+    Waits until all masters run. Jobs are not disturbed, and it is safe to interrupt and repeat the command. Older
+    backups still need the old key, so first copy secret-keys/ from the data directory of a master.
+
+    \b
+    Example: tiflow secret rotate-key
+    """
+    from tiflow.cli.access.rotation import Rotation
+
+    key_id = Rotation(connect()._masters, timeout_s).rotate_secret_key()
+    if not print_data({"key": key_id}):
+        echo(f"all secrets use the new key; keep a copy of secret-keys/{key_id}, because new backups need it")

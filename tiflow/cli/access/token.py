@@ -1,0 +1,162 @@
+"""`tiflow token` and `tiflow whoami`."""
+
+import os
+import stat
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common.command import Group, command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import PROJECT, TOKEN
+from tiflow.cli.common.output import echo, print_data, print_fields, print_table, when
+from tiflow.cli.common.several import for_each
+
+if TYPE_CHECKING:
+    from tiflow.security.tokens import TokenInfo
+
+ROLE = click.Choice(("viewer", "submitter", "operator", "admin", "metrics"))
+projects_option = click.option(
+    "--project",
+    "projects",
+    multiple=True,
+    type=PROJECT,
+    metavar="NAME",
+    help="Limit the role to a project; may be repeated.",
+)
+
+
+@click.group(cls=Group)
+def token() -> None:
+    """Create, list and revoke tokens.
+
+    Commands use the token in --token-file, the context, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or
+    ~/.config/tiflow/tokens/HOST:PORT. The first token of a cluster is in the file admin-token in the data directory
+    of each master.
+
+    \b
+    Roles; each of the first four includes those before it:
+      viewer     see jobs, tasks, schedules, logs and results
+      submitter  submit, pause, cancel and delete jobs and schedules
+      operator   drain executors, transfer the leadership, manage projects
+      admin      tokens, secrets, backups, upgrades and the audit log
+      metrics    read /metrics, and nothing else
+
+    \b
+    Example: tiflow token create nightly --role submitter --project research
+    """
+
+
+@token.command()
+@click.argument("name")
+@click.option("--role", required=True, type=ROLE, help="See `tiflow token --help`.")
+@projects_option
+@click.option(
+    "--ttl", default="90d", metavar="DURATION", help='Time after which it expires, or "never". Default: 90d.'
+)
+def create(name: str, role: str, projects: tuple[str, ...], ttl: str) -> None:
+    """Print a new token for the person or program NAME. It cannot be shown again.
+
+    \b
+    Example: tiflow token create nightly --role submitter --project research --ttl 720h
+    """
+    ttl_s = None if ttl == "never" else ttl_seconds(ttl)
+    print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
+
+
+def ttl_seconds(text: str) -> float:
+    from tiflow.base.values import parse_duration_ms
+    from tiflow.rpc.api import TTL_MS_MAX
+
+    return parse_duration_ms(text, "--ttl", 1_000, TTL_MS_MAX) / 1_000
+
+
+def print_token(text: str) -> None:
+    """Print a new token. If that goes to a file, other users lose their access to it."""
+    from tiflow.security.tokens import parse
+
+    with suppress(OSError, ValueError):
+        found = os.fstat(sys.stdout.fileno())
+        if sys.platform != "win32" and stat.S_ISREG(found.st_mode) and not found.st_size:
+            os.fchmod(sys.stdout.fileno(), found.st_mode & 0o700)
+    if not print_data({"id": parse(text)[0], "token": text}, [text]):
+        echo(text)
+
+
+@token.command(name="list", reads=True)
+def list_() -> None:
+    """List tokens, without their secrets.
+
+    \b
+    Example: tiflow token list
+    """
+    tokens = connect().tokens.list()
+    if not print_data(tokens):
+        print_table(("ID", "NAME", "ROLE", "PROJECTS", "STATE", "EXPIRES", "CREATED", "BY"), map(_row, tokens))
+
+
+@token.command()
+@click.argument("ids", nargs=-1, required=True, type=TOKEN, metavar="ID...")
+def revoke(ids: tuple[str, ...]) -> int:
+    """Revoke tokens, and end their open streams. Their jobs and schedules continue.
+
+    A master whose own token is revoked writes a new one into its data directory.
+
+    \b
+    Example: tiflow token revoke 3f9a1c07be52
+    """
+    from tiflow.security.tokens import parse
+
+    public = [parse(id)[0] or id for id in ids]  # errors may repeat them, and one may be a whole token
+    return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
+
+
+@token.command(local=True)
+def generate() -> None:
+    """Print a random token for [security] tokens of the masters.
+
+    It needs no cluster, and is valid only where the settings name its file.
+
+    \b
+    Example: tiflow token generate > metrics-token
+    """
+    from tiflow.security.tokens import new_token
+
+    text = new_token()
+    if not print_data({"token": text}, [text]):
+        echo(text)
+
+
+@command(reads=True)
+def whoami() -> None:
+    """Show your context, name, role and projects.
+
+    \b
+    Example: tiflow whoami
+    """
+    client = connect()
+    me = client.whoami()
+    if print_data(me):
+        return
+    print_fields(
+        (
+            ("context", client.context + (f" (default project {client.project})" if client.project else "")),
+            ("name", me.name),
+            ("kind", me.kind),
+            ("role", "admin" if me.has_role("admin") else me.role),
+            ("projects", ", ".join(me.projects) or ("all" if me.has_role("viewer") else "")),
+            ("proof", f"{me.proof} {me.proof_id}".strip() or "none: this cluster asks for none"),
+            ("expires", "with this attempt" if me.kind == "task" else _expiry(me.expires_at_ms)),
+        )
+    )
+
+
+def _row(one: "TokenInfo") -> tuple[str, ...]:
+    times = _expiry(one.expires_at_ms), when(one.created_at_ms)
+    return one.id, one.name, one.role, ",".join(one.projects) or "*", one.state, *times, one.by
+
+
+def _expiry(at_ms: int | None) -> str:
+    return when(at_ms) if at_ms else "never"

@@ -1,0 +1,259 @@
+"""`tiflow raft backup` for a stopped cluster, and `restore` for its backups and those of `tiflow cluster backup`."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tiflow.base.terminal import size
+from tiflow.cli.common.command import command, only_on_linux
+from tiflow.cli.common.output import echo, print_data, print_fields
+from tiflow.cli.common.paths import OutputPath
+from tiflow.errors import FailedPrecondition, InvalidArgument, redact
+
+if TYPE_CHECKING:
+    from tiflow.master.archive.backup import Findings
+    from tiflow.raft.backup import Backup
+    from tiflow.sched.state.commit import State
+    from tiflow.security.tls import Credentials
+
+_keys_option = click.option(
+    "--keys",
+    metavar="DIR",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Directory with secret-keys/ and tls/ of an old master, such as its data directory.",
+)
+
+
+@command(local=True)
+@click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
+@click.argument("file", type=OutputPath(path_type=Path))
+@click.option(
+    "--executor-dir",
+    metavar="DIR",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Data directory of a stopped executor, from which needed data is read. Can be repeated.",
+)
+@click.option("--ca-path", default="", metavar="FILE", help="The master's setting of this name, if it has one.")
+@click.option("--cert-path", default="", metavar="FILE", help="The master's certificate, if its settings name one.")
+@click.option("--key-path", default="", metavar="FILE", help="The private key of that certificate.")
+def backup(
+    data_dir: Path, file: Path, executor_dir: tuple[Path, ...], ca_path: str, cert_path: str, key_path: str
+) -> None:
+    """Back up the stopped master of DATA-DIR to FILE.
+
+    To keep every acknowledged change, stop all masters and back up a majority of them. Leave the executors running:
+    this command reads code and data of unfinished jobs from them, with the certificate of the master.
+
+    \b
+    Example: tiflow raft backup data/master m0.backup
+    """
+    only_on_linux()
+    from tiflow.exec.data.layout import public_dir
+    from tiflow.master.archive import backup as backup_file
+    from tiflow.master.archive.backup_blobs import Executors
+
+    executors = Executors(
+        _credentials(data_dir, ca_path, cert_path, key_path),
+        [Path(public_dir(str(directory)), "blobs") for directory in executor_dir],
+        warn=lambda text: echo(f"warning: {text}", err=True),
+    )
+    save(backup_file.parts_of_member(data_dir, executors), file)
+
+
+def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) -> "Credentials":
+    """Return what the stopped master has shown to executors."""
+    from tiflow.config.security import OWN_TLS
+    from tiflow.security.local_key import LocalKey
+    from tiflow.security.principal import MASTER
+    from tiflow.security.tls import Tls
+
+    own = data_dir / OWN_TLS
+    if cert_path:
+        return Tls.given(ca_path, cert_path, key_path)
+    if (own / "master.pem").exists():
+        return Tls(ca_path or str(own / "ca.pem"), str(own / "master.pem"), str(own / "master-key.pem"))
+    with suppress(FailedPrecondition):  # the user of a service may have no home directory
+        return LocalKey.load(MASTER, "backup")
+    return None
+
+
+def save(parts: Iterable[bytes], file: Path) -> None:
+    """Write a backup, and show what it contains and lacks."""
+    from tiflow.master.archive import backup as backup_file
+
+    with _disk_errors(file):
+        backup_file.save(parts, file)
+    with closing(backup_file.Reader(file)) as made:
+        found = {"file": str(file), "size": file.stat().st_size} | facts(made.backup, made.machine.state)
+        findings = backup_file.inspect(made)
+    if findings.lacks:
+        echo(f"warning: {file} lacks {findings.lacks}; only other masters or older backups can have them", err=True)
+    elif not findings.is_complete:
+        echo(f"warning: {file} lacks code or data of jobs or schedules", err=True)
+    show_facts(found, findings)
+
+
+@command(local=True)
+@click.argument("source", metavar="FILE")
+@_keys_option
+def verify(source: str, keys: Path | None) -> int:
+    """Check a backup, and name the jobs and schedules that could not continue after its restore.
+
+    This restores FILE into a scratch directory below $TMPDIR, and compares the two. FILE may be a URL. For the
+    directory of scheduled backups, the newest one is checked. No cluster is needed. The exit code is 1 if a restore
+    would lose something; a missing key counts only with --keys.
+
+    \b
+    Example: tiflow cluster backup verify s3://bucket/tiflow --keys saved-keys
+    """
+    only_on_linux()
+    from tiflow.master.archive import backup as backup_file
+
+    with _local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, _disk_errors(scratch):
+        restored, archived = backup_file.verify(file, Path(scratch), keys)
+        found = {"file": file.name, "size": file.stat().st_size} | facts(restored.backup, restored.state)
+    show_facts(found | {"archived_jobs": archived}, restored.findings)
+    return 0 if restored.findings.is_complete else 1
+
+
+@contextmanager
+def _local_file(source: str) -> Iterator[Path]:
+    """Return a backup as a file on this machine. `source`: its path or URL, or those of scheduled backups."""
+    from tiflow.master.archive.scheduled_backups import Destination
+
+    with TemporaryDirectory(prefix="tiflow-backup-") as scratch:
+        try:
+            place = Destination(source)
+            path = place.path
+            if place.files.isdir(path):
+                if len({name.rpartition("-")[0] for _, name in place.backups()}) != 1:
+                    raise ValueError("it must contain scheduled backups of one cluster; name a file instead")
+                path = place.backups()[-1][1]
+            file = Path(path) if place.is_local else Path(scratch, Path(path).name)
+            if not place.is_local:
+                place.files.get_file(path, str(file))
+        except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
+            raise InvalidArgument(redact(f"{source}: cannot be read: {error}", source)) from None
+        yield file
+
+
+@contextmanager
+def _disk_errors(path: Path | str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise FailedPrecondition(f"{path}: cannot be written ({error.strerror or error})") from None
+
+
+@command(local=True)
+@click.argument("files", metavar="FILE...", nargs=-1, required=True)
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    required=True,
+    type=click.Path(path_type=Path),
+    help="Data directory of the new master.",
+)
+@click.option("--advertise-addr", metavar="HOST:PORT", required=True, help="Advertise address of the new master.")
+@click.option(
+    "--peers",
+    metavar="HOST:PORT,...",
+    multiple=True,
+    help="Advertise addresses of all new masters, including this one. Default: a single master.",
+)
+@click.option("--name", help="Name of a single master. Default: the advertise address.")
+@_keys_option
+@click.option(
+    "--data-from",
+    metavar="FILE",
+    multiple=True,
+    help="Another backup, from which only code, data and checkpoints are taken. Can be repeated.",
+)
+@click.option("--allow-loss", is_flag=True, help="Accept backups of a minority, missing data, and missing keys.")
+def restore(
+    files: tuple[str, ...],
+    data_dir: Path,
+    advertise_addr: str,
+    peers: tuple[str, ...],
+    name: str | None,
+    keys: Path | None,
+    data_from: tuple[str, ...],
+    *,
+    allow_loss: bool,
+) -> None:
+    """Create the data directory of a new master from backups.
+
+    Run this for each new master, with the same FILEs and --peers, before you start the first one. No backup
+    has keys, so name them with --keys. If anything would be lost, this command names it and writes nothing.
+
+    From `tiflow raft backup`: the cluster keeps its id, its executors and its metadata database. Never start the old
+    masters again. From `tiflow cluster backup`: the cluster gets a new id. It must not use the metadata database
+    of the old one. Restart the executors that should join it. FILE may be a URL, or a directory of backups.
+
+    \b
+    Example, from one master to three; the same on ip1 and ip2 with their own --advertise-addr:
+      tiflow raft restore m0.backup --data-dir data/master --advertise-addr ip0:10240 \\
+          --peers ip0:10240,ip1:10240,ip2:10240
+    """
+    only_on_linux()
+    from tiflow.config.master import load_master
+    from tiflow.master.archive import backup as backup_file
+    from tiflow.security.files import check_trusted
+
+    check_trusted(data_dir, "--data-dir")  # before it gets the keys
+    # checks the arguments
+    config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
+    itself, members = config.roster_entries()
+    with ExitStack() as stack, _disk_errors(data_dir):
+        paths = [stack.enter_context(_local_file(file)) for file in files]
+        more = [stack.enter_context(_local_file(file)) for file in data_from]
+        try:
+            made = backup_file.restore(
+                paths,
+                data_dir / "raft",
+                name=itself,
+                members=members,
+                allow_loss=allow_loss,
+                keys=keys,
+                data_from=more,
+            )
+        except backup_file.WouldLose as refusal:
+            show_facts({}, refusal.findings, is_refused=True)
+            raise
+    own = {"data_dir": str(data_dir), "members": ", ".join(members)}
+    show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id}, made.findings)
+
+
+def facts(made: "Backup", state: "State") -> dict[str, Any]:
+    return {
+        "cluster_id": made.cluster_id,
+        "from_member": made.member,
+        "last_term": made.last_term,
+        "last_index": made.last_index,
+        "revision": state.revision,
+        "jobs": len(state.jobs),
+        "executors": len(state.executors),
+    }
+
+
+def show_facts(facts: dict[str, Any], findings: "Findings", *, is_refused: bool = False) -> None:
+    """Print the facts, then the problems, and the result last."""
+    result = "ok" if findings.is_complete else "incomplete"
+    if is_refused:
+        result = "refused"
+    facts = facts | {"archive_and_checkpoints": f"without {findings.lacks}" if findings.lacks else "included"}
+    losses = [one for one in findings.problems if one.is_loss]
+    risks = [one for one in findings.problems if not one.is_loss]
+    if print_data(facts | {"cannot_continue": losses, "at_risk": risks, "result": result}):
+        return
+    if "size" in facts:
+        facts["size"] = size(facts["size"])
+    lines = [(name.replace("_", " "), str(value)) for name, value in facts.items()]
+    lines += [("cannot continue", str(one)) for one in losses]
+    lines += [("at risk", str(one)) for one in risks]
+    print_fields([*lines, ("result", result)])

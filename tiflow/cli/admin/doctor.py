@@ -1,0 +1,127 @@
+"""`tiflow doctor`: checks the cluster, its machines and this client."""
+
+import sys
+import textwrap
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import byte_printer, echo, is_wide, note, print_data
+from tiflow.cli.common.paths import OutputPath
+from tiflow.errors import TiflowError
+
+if TYPE_CHECKING:
+    from tiflow.views.diagnosis import Diagnosis, Finding
+
+WIDTH = 100
+WHERE_CHARS_MAX = 16
+NAMES_MAX, MISSING_MAX = 8, 5
+
+
+@command(reads=True)
+@click.option(
+    "--bundle",
+    type=OutputPath(dir_okay=False, allow_dash=True),
+    help="Also write a .tar.gz archive for a bug report; -: only that, to stdout.",
+)
+@click.option("--data-dir", metavar="DIR", help="Also check this machine, and the disk of this directory.")
+def doctor(bundle: str | None, data_dir: str | None) -> int:
+    """Check the masters, the executors and this client, and say what to do. The exit code is 1 if a check fails.
+
+    The checks cover quorum, peers, ports, clocks, disks, fsync times, certificates, versions, the metadata database,
+    cgroups and open files. They need no leader. If no master answers, this machine is checked instead.
+
+    A bundle has the findings, the state of the cluster, recent jobs, and with the role admin settings and logs.
+    The specs and errors of jobs are left out. Secrets are masked by pattern, so read it before you share it.
+
+    \b
+    Examples:
+      tiflow doctor
+      tiflow doctor --bundle report.tar.gz
+      tiflow doctor --data-dir /var/lib/tiflow
+    """
+    if bundle == "-":
+        found = _print_bundle(data_dir or "")
+    else:
+        found = _diagnose(data_dir or "", bundle or "")
+        if not print_data(
+            found, dict.fromkeys(one.check for one in found.findings if one.status in ("fail", "warn"))
+        ):
+            _show(found.findings)
+    if bundle:
+        note(f"wrote {'the bundle' if bundle == '-' else bundle}; read it before you share it")
+        for line in found.missing[:MISSING_MAX]:
+            note(f"it lacks {line}")
+        if len(found.missing) > MISSING_MAX:
+            note("its file missing.txt lists what else it lacks")
+    return 0 if found.healthy else 1
+
+
+def _diagnose(data_dir: str, bundle: str) -> "Diagnosis":
+    try:
+        client = connect()
+    except TiflowError as error:
+        from tiflow.client.doctor import diagnose
+
+        return diagnose(str(error), data_dir, bundle)
+    return client.diagnose(data_dir=data_dir, bundle=bundle)
+
+
+def _print_bundle(data_dir: str) -> "Diagnosis":
+    from tempfile import TemporaryDirectory
+
+    if sys.stdout.isatty() or given().watch or given().format != "table":
+        raise click.UsageError("--bundle - writes an archive to stdout; redirect it, and use neither -o nor --watch")
+    with TemporaryDirectory(prefix="tiflow-doctor-") as directory:
+        found = _diagnose(data_dir, path := f"{directory}/bundle")
+        with open(path, "rb") as file:
+            byte_printer(sys.stdout)(file.read())
+    return found
+
+
+def _show(findings: "tuple[Finding, ...]") -> None:
+    places = [_where(one) for one in findings]
+    where_chars = max(map(len, places))
+
+    def line(status: str, check: str, where: str, texts: list[str], *, bold: bool) -> None:
+        start = f"{status:<7}  {check:<11}  {where:<{where_chars}}  "
+        width = 10_000 if is_wide() else WIDTH - len(start)
+        for text in texts:
+            for part in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False):
+                echo(start + part, bold=bold)
+                start = " " * len(start)
+            bold = False
+
+    if not given().no_headers:
+        line("STATUS", "CHECK", "WHERE", ["FINDING"], bold=True)
+    for one, where in zip(findings, places, strict=True):
+        is_trouble = one.status in ("fail", "warn")
+        texts = [one.message]
+        if one.names and where != _names(one) and (one.status != "ok" or is_wide()):
+            shown = one.names if is_wide() else one.names[:NAMES_MAX]
+            more = len(one.names) - len(shown)
+            texts.append(f"on: {', '.join(shown)}" + f" and {more} more (-o wide)" * bool(more))
+        texts += [f"fix: {one.remedy}"] * bool(one.remedy)
+        line(one.status.upper() if is_trouble else one.status, one.check, where, texts, bold=is_trouble)
+    counts = Counter(one.status for one in findings)
+    unknown = f"{counts['unknown']} unknown, " * bool(counts["unknown"])
+    warnings = f"{counts['warn']} warning{'s' * (counts['warn'] != 1)}"
+    echo()
+    echo(f"{counts['fail']} failed, {warnings}, {unknown}{counts['ok']} ok", bold=True)
+
+
+def _names(finding: "Finding") -> str:
+    return ", ".join(finding.names)
+
+
+def _where(finding: "Finding") -> str:
+    kind, count = finding.kind, len(finding.names)
+    if not count:
+        return {"cluster": "cluster", "client": "this client", "machine": "this machine"}.get(kind, f"{kind}s")
+    if len(_names(finding)) <= WHERE_CHARS_MAX and (finding.status != "ok" or count == 1):
+        return _names(finding)
+    return f"{count} {kind}{'s' * (count > 1)}"

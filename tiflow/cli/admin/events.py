@@ -1,0 +1,74 @@
+"""`tiflow events`: the changes in the cluster."""
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.marks import echo_parts
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import end_with_reader, is_wide, note, print_data, print_record, when
+
+if TYPE_CHECKING:
+    from tiflow.views.events import ClusterEvent
+
+_LEVELS = {
+    **dict.fromkeys(("failed", "lost", "blocked", "disconnected"), "critical"),
+    **dict.fromkeys(("failing", "failures", "warning", "rerun", "reset"), "warning"),
+    **dict.fromkeys(("succeeded", "joined", "elected", "connected"), "ok"),
+}
+
+
+@command(follows=True)
+@click.option("-f", "--follow", is_flag=True, help="Also show new events, until Ctrl-C.")
+@click.option("--job", multiple=True, type=JOB, metavar="ID", help="Only the events of this job; may be repeated.")
+@click.option(
+    "--tail", default=100, type=click.IntRange(0, 10_000), metavar="N", help="Number of past events. Default: 100."
+)
+def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
+    """Show what has happened to jobs, executors, schedules and the leader.
+
+    Any master answers, also without a leader. Each keeps the last 10,000 events in memory. `tiflow job events ID`
+    shows the whole history of a job, however old it is.
+
+    If its master fails, --follow continues at another one, and no event is lost or repeated. If that is not possible,
+    it shows the event `reset`.
+
+    \b
+    Examples:
+      tiflow events -f
+      tiflow events -f --tail 0 --job nightly -o jsonl
+    """
+    stream = connect().cluster_events(job=job, tail=tail, follow=follow)
+    if follow:
+        end_with_reader()
+        for event in stream:
+            if not print_record(event):
+                _show(event)
+    elif not print_data(found := tuple(stream)):
+        for event in found:
+            _show(event)
+        if job:
+            note(
+                f"{'' if found else 'no recent events; '}`tiflow job events {' '.join(job)}` shows the whole history"
+            )
+        elif len(found) == tail:
+            note(f"these are the last {tail} events; --tail shows more")
+
+
+def _show(event: "ClusterEvent") -> None:
+    """There is no table, because the widths of later events are unknown."""
+    if is_wide() or given().utc:
+        at = when(event.at_ms)
+    else:  # a relative time would become wrong on the screen
+        at = time.strftime("%b %d %H:%M:%S", time.localtime(event.at_ms / 1_000))
+    more = {"by": event.by} | ({"project": event.project, "revision": event.revision} if is_wide() else {})
+    details = ", ".join(f"{name} {value}" for name, value in more.items() if value)
+    echo_parts(
+        f"{at}  {event.kind:<8}  {event.name or '-':<16}  ",
+        (f"{event.change:<9}", _LEVELS.get(event.change, "")),
+        "  " + "; ".join(filter(None, (" ".join(event.message.split()), details))),
+    )

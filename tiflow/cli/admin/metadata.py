@@ -1,0 +1,114 @@
+"""`tiflow metadata`: the database that mirrors all jobs."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common.command import Group, only_on_linux
+from tiflow.cli.common.output import echo, print_data, print_fields
+
+if TYPE_CHECKING:
+    import sqlalchemy as sa
+
+url_options = (
+    click.option("--config", metavar="FILE", help="Settings file of a master, to read the URL from [metadata]."),
+    click.option(
+        "--url", metavar="URL", help="For example mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE."
+    ),
+)
+
+
+@click.group(cls=Group)
+def metadata() -> None:
+    """Inspect and migrate the metadata database.
+
+    Masters migrate it automatically when they start. Use this command to check it, or before a downgrade.
+
+    \b
+    Example: tiflow metadata migrate --config master.toml
+    """
+
+
+@metadata.command(local=True)
+@url_options[0]
+@url_options[1]
+@click.option(
+    "--to",
+    default="head",
+    show_default=True,
+    metavar="VERSION",
+    help="Version to migrate to. base: remove all tables.",
+)
+@click.option("--sql", is_flag=True, help="Print the SQL statements without executing them.")
+def migrate(config: str | None, url: str | None, to: str, *, sql: bool) -> None:
+    """Migrate the tables to a version.
+
+    \b
+    Example, before a downgrade of tiflow:
+      tiflow metadata migrate --url mysql+pymysql://tiflow:secret@db/tiflow --to 1
+    """
+    only_on_linux()
+    from tiflow.meta import schema
+
+    with _engine(config, url) as engine:
+        if sql:
+            echo(schema.sql(engine, to).removesuffix("\n"), indent=0)
+            return
+        before = schema.migrate(engine, to)
+        facts = {"before": before, "version": schema.current(engine)}
+    if not print_data(facts):
+        print_fields(facts.items())
+
+
+@metadata.command(local=True)
+@url_options[0]
+@url_options[1]
+def status(config: str | None, url: str | None) -> int:
+    """Show the version, cluster id and revision of the database. The exit code is 1 if it needs a migration.
+
+    \b
+    Example: tiflow metadata status --config master.toml
+    """
+    only_on_linux()
+    from tiflow.meta import schema
+    from tiflow.meta.tables import shown
+    from tiflow.meta.writer import read_projection
+
+    with _engine(config, url) as engine:
+        version, newest = schema.current(engine), schema.known()[-1]
+        found = read_projection(engine) if version == newest else None
+    facts = {
+        "url": shown(engine.url),
+        "version": version,
+        "newest": newest,
+        "cluster_id": found[0] if found is not None else "",
+        "revision": found[1].revision if found is not None else None,
+    }
+    if not print_data(facts):
+        print_fields((name.replace("_", " "), value) for name, value in facts.items())
+    return 0 if version == newest else 1
+
+
+@contextmanager
+def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
+    """Open the database. Its errors become TiflowErrors."""
+    import sqlalchemy as sa
+
+    from tiflow.config.master import load_master
+    from tiflow.errors import InvalidArgument
+    from tiflow.meta import schema
+    from tiflow.meta.tables import open_engine
+
+    if url is None and config is None:
+        raise InvalidArgument("no database given; use --url URL or --config FILE")
+    if not (url := url or load_master(config).metadata.url):
+        raise InvalidArgument(f"{config}: names no database; set [metadata] url, or use --url URL")
+    engine = open_engine(url)
+    try:
+        yield engine
+    except (sa.exc.SQLAlchemyError, schema.UnknownSchema) as error:
+        raise schema.refuse(error) from error
+    finally:
+        engine.dispose()

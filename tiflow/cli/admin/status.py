@@ -1,0 +1,160 @@
+"""`tiflow status`: the cluster on one screen."""
+
+import shutil
+import textwrap
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.marks import echo_parts, has_symbols, mark
+from tiflow.cli.common.outage import known_at_ms
+from tiflow.cli.common.output import echo, is_live, is_wide, iso_time, print_data, span, when
+from tiflow.views.health import leader_of, role_of
+
+if TYPE_CHECKING:
+    from tiflow.views.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
+
+ALERTS_MAX = 6  #: so that the output fits 24 lines
+JOINED_MAX = 5
+BARS, CHART_COLUMNS = "▁▂▃▄▅▆▇█", 15
+JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", "canceled", "succeeded")
+
+
+@command(reads=True)
+def status() -> int:
+    """Show what is wrong and what to type next; then masters, executors, jobs and throughput.
+
+    Without a leader, it shows the last known state of a master. The exit code is 1 if the cluster cannot schedule,
+    and 7 if no master answers. Warnings, such as failed jobs, do not change it. `-o name` prints the topics of the
+    alerts.
+
+    \b
+    Examples:
+      tiflow status
+      tiflow status --watch
+    """
+    overview = connect().overview()
+    levels = {alert.level for alert in overview.alerts}
+    if not print_data(overview, dict.fromkeys(alert.topic for alert in overview.alerts)):
+        if "critical" in levels:
+            echo_parts(("The cluster cannot schedule.", "critical"))
+        elif "warning" in levels:
+            echo_parts(("The cluster works, but needs attention.", "warning"))
+        else:
+            echo_parts(("The cluster is healthy.", "ok"))
+        _show_alerts(overview.alerts)
+        echo()
+        _show_masters(overview)
+        if overview.open_join is not None:
+            _show_joining(overview.open_join)
+        _show_work(overview)
+    return 1 if "critical" in levels else 0
+
+
+def _show_alerts(alerts: Sequence["Alert"]) -> None:
+    seen: Counter[str] = Counter()
+    ranks = []
+    for at, alert in enumerate(alerts):  # many alerts of one topic must not hide the others
+        ranks.append((seen[alert.topic], at))
+        seen[alert.topic] += 1
+    shown = sorted(at for _, at in sorted(ranks)[: None if is_wide() else ALERTS_MAX])
+    width = max(40, shutil.get_terminal_size().columns - 2) if is_live() else 10_000
+    if shown:
+        echo()
+    for alert in (alerts[at] for at in shown):
+        what, colon, why = alert.text.partition(": ")
+        text = f"{what} ({when(alert.at_ms)}){colon}{why}" if alert.at_ms else alert.text
+        lines_max = None if is_wide() or alert.level == "critical" else 2
+        first, *rest = textwrap.wrap(text, width, max_lines=lines_max, break_on_hyphens=False)
+        echo_parts(mark(alert.level), first)
+        for line in rest:
+            echo_parts("  ", line)
+        echo_parts("    ", (alert.command, "bold"))
+    if hidden := len(alerts) - len(shown):
+        echo_parts(f"  and {hidden} more: ", ("tiflow status -o wide", "bold"))
+
+
+def _show_masters(overview: "ClusterOverview") -> None:
+    parts: list[str | tuple[str, str]] = []
+    for master in overview.masters:
+        role = role_of(master, overview.masters)
+        level = {"leader": "ok", "follower": "ok", "unreachable": "critical"}.get(role, "warning")
+        if role == "follower" and leader_of(overview.masters) is None:
+            level = "warning"
+        parts += [mark(level), f"{master.name} {role}   "]
+    _field("Masters", *parts)
+
+
+def _show_joining(info: "OpenJoinInfo") -> None:
+    if info.closed:
+        _field("Joining", f"needs a token, because {info.closed}")
+    else:
+        _field("Joining", f"is open, and closes {_moment(info.until_ms)}")
+    shown = info.joined if is_wide() else info.joined[:JOINED_MAX]
+    for joiner in shown:
+        _field("", f"{joiner} joined without a token")
+    if hidden := len(info.joined) - len(shown):
+        _field("", f"and {hidden} more: ", ("tiflow status -o wide", "bold"))
+
+
+def _moment(at_ms: int) -> str:
+    relative, absolute = when(at_ms), iso_time(at_ms)
+    return f"at {absolute}" if relative == absolute else f"{relative}, at {absolute}"
+
+
+def _show_work(overview: "ClusterOverview") -> None:
+    slots, total = overview.slots, sum(overview.slots.values())
+    if overview.stale:
+        if not (at_ms := known_at_ms(overview)):
+            _field("Executors", "unknown")
+            _field("Jobs", f"unknown: {overview.answered_by} has not heard from a leader since it started")
+            return
+        echo()
+        echo_parts((f"Last known state, from {overview.answered_by}, as of {when(at_ms)}:", "warning"))
+    others = {} if overview.stale else {name: slots[name] for name in ("free", "drained", "unavailable")}
+    _field("Executors", _counts(overview.executors) or "0 alive")
+    _field("Slots", f"{slots['used']:,} of {total:,} in use", f", {rest}" if (rest := _counts(others)) else "")
+    jobs = {name: overview.jobs.get(name, 0) for name in JOB_STATES}
+    _field("Jobs", _counts(jobs) or "0 running")
+    _field("Tasks", f"{overview.tasks_waiting:,} waiting")
+    if overview.stale:
+        _field("Throughput", "unknown without a leader")
+        _field("Details", "tiflow job list --stale; tiflow executor list --stale")
+        return
+    _show_throughput(overview.throughput, overview.now_ms)
+    if overview.warning:
+        _field("Note", overview.warning)
+
+
+def _show_throughput(work: "Throughput", now_ms: int) -> None:
+    ended = [
+        ok + bad for ok, bad in zip(work.succeeded, work.failed, strict=True) if ok is not None and bad is not None
+    ]
+    if not ended:
+        _field("Throughput", "unknown")
+        return
+    recent = ended[-2:]  # the last period is still going on
+    rate = sum(recent) * 1_000 / max(1_000, (len(recent) - 1) * work.period_ms + now_ms % work.period_ms)
+    _field("Throughput", f"{rate:,.{0 if rate >= 10 or not rate else 2}f} tasks/s  ", (_chart(ended), "info"))
+    text = f"{sum(ended):,} attempts ended, {sum(filter(None, work.failed)):,} failed"
+    if work.wait_p95_ms is not None:
+        text += f"; 95% waited at most {span(work.wait_p95_ms / 1_000)}"
+    _field(f"Last {max(1, round(len(ended) * work.period_ms / 60_000))} min", text)
+
+
+def _chart(counts: Sequence[int]) -> str:
+    if not has_symbols() or not any(counts):
+        return ""
+    step = -(-len(counts) // CHART_COLUMNS)
+    sums = [sum(counts[at : at + step]) for at in range(0, len(counts), step)]
+    return "".join(BARS[-(-count * (len(BARS) - 1) // max(sums))] for count in sums)
+
+
+def _counts(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+
+
+def _field(name: str, *parts: str | tuple[str, str]) -> None:
+    echo_parts((f"{name:<13}", "bold"), *parts)

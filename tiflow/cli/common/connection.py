@@ -1,0 +1,67 @@
+"""The connection of a command to the masters."""
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.base.startup import importing
+from tiflow.cli.common.options import given
+from tiflow.cli.common.outage import explain_outages
+from tiflow.cli.common.output import echo
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+
+REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
+WARN_EVERY_S = 60.0
+WATCH_S = 4.0  #: time after which --watch shows an outage, and no longer its last view
+
+
+def connect(timeout_s: float | None = None) -> "Client":
+    """Return a client for the cluster that the options name. It is closed when the command ends."""
+    context = click.get_current_context()
+    root = context.find_root()
+    if (key := f"{__name__}.{timeout_s}") not in root.meta:
+        root.meta[key] = root.with_resource(_new_client(timeout_s))
+        if timeout_s is None:  # otherwise the command has its own way to show an outage
+            explain_outages(root.meta[key], getattr(context.command, "stale", False))
+    client: Client = root.meta[key]
+    return client
+
+
+def outlast_outages(timeout_s: float | None = None) -> None:
+    """Let the reads of a command that waits for a job go on through an outage, for at most `timeout_s` from now on.
+    They still fail if no master has ever answered."""
+    began_s, warned_s = time.monotonic(), float("-inf")
+
+    def goes_on(error: Exception) -> bool:
+        nonlocal warned_s
+        now_s = time.monotonic()
+        if timeout_s is not None and now_s - began_s >= timeout_s:
+            return False
+        if now_s - warned_s >= WARN_EVERY_S:
+            warned_s = now_s
+            echo(f"warning: trying again until Ctrl-C: {error}", err=True)
+        return True
+
+    connect()._masters.goes_on = goes_on
+
+
+def _new_client(timeout_s: float | None) -> "Client":
+    with importing():
+        from tiflow.client.client import Client
+        from tiflow.rpc.to_masters import TIMEOUT_S
+        from tiflow.security.tokens import read_token
+
+    options = given()
+    return Client(
+        options.master_addrs or None,
+        context=options.context or None,
+        timeout_s=timeout_s or (WATCH_S if options.watch else TIMEOUT_S),
+        refused_s=REFUSED_S,
+        token=read_token(options.token_file, "--token-file") if options.token_file else "",
+        ca_path=options.ca_path,
+        cert_path=options.cert_path,
+        key_path=options.key_path,
+    )

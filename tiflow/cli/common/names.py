@@ -1,0 +1,63 @@
+"""The types of arguments that name things in the cluster. The shell completes them."""
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.errors import TiflowError
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+TIMEOUT_S = 1.0  #: the shell does not react meanwhile
+
+
+class Name(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.5
+    def __init__(self, kind: str) -> None:
+        self.name = kind
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list["CompletionItem"]:
+        from click.shell_completion import CompletionItem
+
+        found: dict[str, str] = {}
+        with suppress(TiflowError, OSError), ctx.find_root(), ctx:
+            found = dict(_existing(self.name, incomplete))
+        typed = value if isinstance(value := ctx.params.get(param.name or ""), tuple) else ()
+        return [
+            CompletionItem(name, help=state)
+            for name, state in found.items()
+            # shells insert a name without quotes
+            if name.startswith(incomplete) and name not in typed and re.fullmatch(r"\w[\w./:@-]*", name)
+        ]
+
+
+def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
+    """Return names with their states; of jobs, only the newest ones that contain `start`."""
+    from tiflow.cli.common.connection import connect
+    from tiflow.client.contexts import context_names
+
+    if kind == "context":
+        return ((name, "") for name in context_names())
+    client = connect(TIMEOUT_S)
+    match kind:
+        case "job":
+            return ((one.id, one.state) for one in client.list(search=start))
+        case "schedule":
+            return ((one.name, "paused" if one.paused else "active") for one in client.schedules.list())
+        case "project":
+            return ((one.name, "") for one in client.projects.list())
+        case "executor":
+            return ((one.name, one.state) for one in sorted(client.executors(), key=lambda one: one.incarnation))
+        case "master":
+            return ((one.name, one.role) for one in client.raft_status())
+        case "token":
+            return ((one.id, one.name) for one in client.tokens.list() if one.state == "valid")
+        case _:
+            return ((one.name, "") for one in client.secrets.list())
+
+
+JOB, SCHEDULE, PROJECT, EXECUTOR = Name("job"), Name("schedule"), Name("project"), Name("executor")
+MASTER, TOKEN, SECRET, CONTEXT = Name("master"), Name("token"), Name("secret"), Name("context")

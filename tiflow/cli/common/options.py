@@ -1,0 +1,87 @@
+"""The options that many commands have. They may come before or after the name of the command."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from tiflow.cli.common.names import CONTEXT
+
+FORMATS = ("table", "wide", "json", "jsonl", "yaml", "name")
+
+
+@dataclass
+class Options:
+    """Their values on the current command line. "": not given."""
+
+    format: str = "table"  #: one of FORMATS
+    quiet: bool = False
+    no_headers: bool = False
+    utc: bool = False
+    watch: bool = False
+    stale: bool = False
+    is_stale: bool = False  #: whether --stale has found no leader
+    context: str = ""
+    master_addrs: str = ""
+    token_file: str = ""
+    ca_path: str = ""
+    cert_path: str = ""
+    key_path: str = ""
+
+
+def given() -> Options:
+    """Return the options of the current command; the defaults outside of a command."""
+    context = click.get_current_context(silent=True)
+    return Options() if context is None else context.ensure_object(Options)
+
+
+def _option(field: str, *names: str, means: str = "", **settings: Any) -> click.Option:
+    """Return an option that sets a field of `Options`: to its value, or to what the flag `means`."""
+
+    def store(context: click.Context, option: click.Parameter, value: object) -> None:
+        if value == "":  # a script with an unset variable must not reach the default cluster
+            raise click.BadParameter("is empty")
+        if isinstance(value, str) or value is True:
+            setattr(context.ensure_object(Options), field, means or value)
+
+    return click.Option(names, expose_value=False, callback=store, **settings)
+
+
+class _Format(click.Choice):  # type: ignore[type-arg]
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(value.removeprefix("="), param, ctx)  # -o=json
+
+
+OUTPUT = (
+    _option(
+        "format",
+        "-o",
+        "--format",
+        type=_Format(FORMATS),
+        metavar="FORMAT",
+        help="table, wide (more columns, absolute times), json, jsonl, yaml or name.",
+    ),
+    _option("format", "--json", means="json", is_flag=True, help="Short for -o json."),
+    _option("quiet", "-q", "--quiet", is_flag=True, help="Print only ids and warnings."),
+    _option("no_headers", "--no-headers", is_flag=True, help="Print tables without their headers."),
+    _option("utc", "--utc", is_flag=True, help="Print absolute times in UTC."),
+)
+WATCH = _option("watch", "-w", "--watch", is_flag=True, help="Show each change, until Ctrl-C.")
+FOLLOW = _option("watch", "-w", "--watch", is_flag=True, help="Keep showing what is new.")
+STALE = _option("stale", "--stale", is_flag=True, help="Without a leader, show the last known state of a master.")
+LONG_FORMAT = _option("format", "--output", type=_Format(FORMATS), hidden=True)  #: as in kubectl
+CONNECTION = (
+    _option("context", "--context", type=CONTEXT, metavar="NAME", help="Cluster to use. See `tiflow config --help`."),
+    _option(
+        "master_addrs",
+        "--master-addrs",
+        metavar="HOST:PORT,...",
+        help="One or more masters. Default: $TIFLOW_MASTER_ADDRS, the current context, or 127.0.0.1:10240.",
+    ),
+    _option("token_file", "--token-file", metavar="FILE", help="File with your token. See `tiflow token --help`."),
+    _option("ca_path", "--ca-path", metavar="FILE", help="CA certificate of a cluster with TLS (PEM)."),
+    _option("cert_path", "--cert-path", metavar="FILE", help="Your certificate (PEM)."),
+    _option("key_path", "--key-path", metavar="FILE", help="Private key of your certificate (PEM)."),
+)
+
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")

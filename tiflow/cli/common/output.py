@@ -1,0 +1,222 @@
+"""What commands print: tables and sentences for people, or data for programs."""
+
+import codecs
+import os
+import stat
+import sys
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, TextIO
+
+import click
+
+from tiflow.base.terminal import span as span
+from tiflow.cli.common.cells import cut
+from tiflow.cli.common.options import given
+from tiflow.errors import escape
+
+BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
+
+
+def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
+    """Print a message with its control characters escaped. All commands print through this function.
+
+    Further lines are indented, so that text from others cannot imitate another message.
+    """
+    text = escape(text, keep="\n\t").replace("\n", "\n" + " " * indent)
+    click.echo(click.style(text, bold=True) if bold else text, err=err)  # noqa: TID251
+
+
+def note(text: str) -> None:
+    """Print a hint or a sign of progress on stderr, except with --quiet."""
+    if not given().quiet:
+        echo(text, err=True)
+
+
+def print_error(error: object) -> None:
+    echo(f"tiflow: error: {' '.join(str(error).split())}", err=True)
+
+
+def end_with_reader() -> None:
+    """Exit when the program that reads stdout does, as `head` may. A command that waits would not notice it."""
+    if sys.platform != "linux":  # others have no `poll`, or do not report this with it
+        return
+    import select
+    import threading
+
+    def wait(fd: int) -> None:
+        closed = select.poll()
+        closed.register(fd, 0)  # errors are always reported
+        if any(events & select.POLLERR for _, events in closed.poll()):
+            os._exit(BROKEN_PIPE)
+
+    with suppress(OSError):
+        if stat.S_ISFIFO(os.fstat(fd := sys.stdout.fileno()).st_mode):
+            threading.Thread(target=wait, args=(fd,), daemon=True).start()
+
+
+def shows_data() -> bool:
+    """Whether the output is for a program."""
+    return given().quiet or given().format not in ("table", "wide")
+
+
+def is_wide() -> bool:
+    """Whether the user has asked for all columns and rows, with `-o wide`."""
+    return given().format == "wide"
+
+
+def is_live() -> bool:
+    """Whether a person sees the output as it is printed."""
+    return sys.stdout.isatty() and not shows_data()
+
+
+def terminal_size() -> os.terminal_size:
+    import shutil
+
+    return shutil.get_terminal_size()
+
+
+def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
+    """Print a value in the format for programs that was asked for. Return False if none was; the caller then prints
+    text.
+
+    `names` are the lines of `-o name`. Default: the `id` or the `name` of the value, or of each of its elements.
+    """
+    if given().is_stale:
+        from tiflow.views.stale import without_leader
+
+        value = without_leader(value)
+    elements = value if isinstance(value, list | tuple) else [value]
+    match given().format:
+        case "json":
+            _print_json(value)
+        case "jsonl":
+            for element in elements:
+                _print_json(element)
+        case "yaml":
+            echo(_yaml(value), indent=0)
+        case _ if shows_data():
+            for name in map(_name, elements) if names is None else names:
+                if name is not None:
+                    echo(escape(str(name)))
+        case _:
+            return False
+    return True
+
+
+def print_record(value: Any, name: object = None) -> bool:
+    """Like `print_data`, for one value of a stream: in JSON it is a line, and in YAML a document."""
+    if given().format == "yaml":
+        echo("---")
+    return print_data(value, None if name is None else [name])
+
+
+def _name(value: Any) -> object:
+    if isinstance(value, Mapping):
+        return value.get("id", value.get("name"))
+    return value if isinstance(value, str | int) else getattr(value, "id", getattr(value, "name", None))
+
+
+def _print_json(value: Any) -> None:
+    echo(json_line(value).decode().rstrip("\n"))
+
+
+def _yaml(value: Any) -> str:
+    import msgspec
+    import yaml
+
+    plain, dumper = msgspec.json.decode(json_line(value)), getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+    text = yaml.dump(plain, Dumper=dumper, sort_keys=False, allow_unicode=True)
+    if escape(text, keep="\n") != text:  # only YAML's own escapes keep the value
+        text = yaml.dump(plain, Dumper=dumper, sort_keys=False)
+    return text.rstrip("\n")
+
+
+def json_line(value: Any) -> bytes:
+    """Encode a value as a line of JSON. Encoders leave some control characters as they are."""
+    import msgspec
+
+    return escape(msgspec.json.encode(value).decode(errors="replace")).encode() + b"\n"
+
+
+def byte_printer(stream: TextIO) -> Callable[[bytes], None]:
+    """Return a function that prints the output of a task without buffering: escaped on a terminal, else unchanged."""
+    decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace") if stream.isatty() else None
+
+    def write(data: bytes) -> None:
+        if decoder is not None:
+            data = escape(decoder.decode(data).replace("\r\n", "\n"), keep="\n\t").encode()
+        stream.buffer.write(data)
+        stream.buffer.flush()
+
+    return write
+
+
+def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: Collection[str] = ()) -> None:
+    """Print aligned columns, with numbers on the right. There are no frames, so that `grep` and `awk` work.
+    `wide`: the headers of the columns that only `-o wide` shows. Without it, lines are cut to the terminal."""
+    shown = [column for column, header in enumerate(headers) if is_wide() or header not in wide]
+    headers = [headers[column] for column in shown]
+    table = [[escape(str(row[column])) for column in shown] for row in rows]
+    widths = [max(len(cell) for cell in column) for column in zip(headers, *table, strict=True)]
+    right = [
+        any(map(_is_number, column)) and all(map(_is_number_or_none, column)) for column in zip(*table, strict=True)
+    ]
+    right = right or [False] * len(headers)
+    columns = terminal_size().columns if is_live() and not is_wide() else 0
+
+    def line(cells: Sequence[str]) -> str:
+        aligned = [
+            cell.rjust(width) if numeric else cell.ljust(width)
+            for cell, width, numeric in zip(cells, widths, right, strict=True)
+        ]
+        text = "  ".join(aligned).rstrip()
+        return cut(text, columns) if columns else text
+
+    if not given().no_headers:
+        echo(line(headers), bold=True)
+    if table:
+        echo("\n".join(map(line, table)), indent=0)
+
+
+def _is_number(cell: str) -> bool:
+    return cell.isdigit()
+
+
+def _is_number_or_none(cell: str) -> bool:
+    return cell.isdigit() or cell in ("", "-")
+
+
+def print_fields(fields: Iterable[tuple[str, object]]) -> None:
+    """Print `name: value` lines with aligned values. Empty values are left out."""
+    known = [(name, value) for name, value in fields if value not in (None, "")]
+    width = max(len(name) for name, _ in known) + 1
+    for name, value in known:
+        echo(f"{name + ':':<{width}} {value}", indent=width + 1)
+
+
+def when(at_ms: int | None) -> str:
+    """Format a point in time: `12s ago`, `in 3m12s`, or `-` for none. It is absolute with `-o wide` and --utc, and
+    where --watch compares outputs."""
+    if not at_ms:
+        return "-"
+    if is_wide() or given().utc or (given().watch and not sys.stdout.isatty()):
+        return iso_time(at_ms)
+    ago_s = time.time() - at_ms / 1_000
+    return f"in {span(-ago_s)}" if ago_s < -0.5 else f"{span(ago_s)} ago"
+
+
+def iso_time(at_ms: int) -> str:
+    """Format a time as one word, for example `2026-11-25T02:30:00+01:00`."""
+    return _zoned(at_ms).isoformat("T", "seconds").replace("+00:00", "Z")
+
+
+def local_time(at_ms: int) -> str:
+    """Format a time in the local time zone or with --utc in UTC, for example `2026-11-25 02:30:00.125+01:00`."""
+    return _zoned(at_ms).isoformat(" ", "milliseconds")
+
+
+def _zoned(at_ms: int) -> datetime:
+    return datetime.fromtimestamp(at_ms / 1_000, UTC).astimezone(UTC if given().utc else None)

@@ -1,0 +1,90 @@
+"""How `tiflow schedule` shows schedules and their runs."""
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, print_fields, print_table, span, when
+from tiflow.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from tiflow.views.records import RunInfo, ScheduleInfo
+
+_WIDE = ("OVERLAP", "MISSED", "KEEP", "VERSION")
+
+
+def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
+    print_table(
+        ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", *_WIDE, "NOTE"),
+        [
+            (
+                one.name,
+                one.cron or "-",
+                one.timezone if one.cron else "-",
+                "paused" if one.paused else when(one.next_at_ms) if one.cron else "on request",
+                when(one.last_at_ms),
+                sum(run.ended_at_ms is None for run in one.runs) if one.cron or one.runs else "-",
+                one.runs[0].state if one.runs else "-",
+                one.overlap,
+                one.missed,
+                one.keep,
+                one.version or "-",
+                one.note or "-",
+            )
+            for one in schedules
+        ],
+        wide=_WIDE,
+    )
+
+
+def print_settings(info: "ScheduleInfo", *more: tuple[str, str]) -> None:
+    settings = ("overlap", info.overlap), ("missed", info.missed), ("keep", info.keep)
+    cron = f"{info.cron} ({info.timezone})" if info.cron else ""
+    alarms = ("on-failure", info.on_failure), ("on-success", info.on_success)
+    print_fields([("name", info.name), ("version", info.version), ("cron", cron), *settings, *alarms, *more])
+
+
+def print_schedule(info: "ScheduleInfo") -> None:
+    last = f"{in_zone(info.last_at_ms, info)}: {info.note}" if info.last_at_ms else ""
+    print_settings(
+        info, ("next", next_run(info).removeprefix("next at ")), ("last", last), ("follow-up", info.follow_up)
+    )
+    echo()
+    print_runs(info.runs)
+
+
+def print_runs(runs: Iterable["RunInfo"]) -> None:
+    print_table(
+        ("RUN", "STATE", "STARTED", "ENDED", "TOOK"),
+        [
+            (
+                run.id,
+                run.state,
+                when(run.submitted_at_ms),
+                when(run.ended_at_ms),
+                span((run.ended_at_ms - run.submitted_at_ms) / 1_000) if run.ended_at_ms else "-",
+            )
+            for run in runs
+        ],
+    )
+
+
+def next_run(info: "ScheduleInfo") -> str:
+    if info.paused:
+        return "paused"
+    if not info.cron:
+        return f"on request: tiflow job start {info.name}"
+    if info.next_at_ms is None:
+        return "no further times"
+    relative = when(info.next_at_ms)
+    return f"next at {in_zone(info.next_at_ms, info)}" + (f", {relative}" if relative.startswith("in ") else "")
+
+
+def in_zone(at_ms: int, info: "ScheduleInfo") -> str:
+    """Format a time in the time zone of a schedule, or with --utc in UTC."""
+    from tiflow.spec.cron import show_local
+
+    try:
+        return show_local(at_ms, "UTC" if given().utc else info.timezone)
+    except InvalidArgument:  # this machine does not have the time zone
+        return show_local(at_ms, "UTC")

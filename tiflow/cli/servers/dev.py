@@ -1,0 +1,589 @@
+"""`tiflow dev`: a cluster as child processes of this process."""
+
+import ctypes
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+from typing import IO, TYPE_CHECKING, Any
+
+import click
+
+from tiflow.base.files import atomic_writer
+from tiflow.base.values import DEFAULT_ADDRESS, address_port
+from tiflow.cli.admin.ui import open_browser, write_login_page
+from tiflow.cli.common.command import command, only_on_linux
+from tiflow.cli.common.output import echo, print_data, print_table
+from tiflow.client.contexts import read_config
+from tiflow.client.target import dev_addresses_path
+from tiflow.config.executor import SANDBOX_LEVELS
+from tiflow.config.settings import prepare_data_dir
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.security.files import write_file
+from tiflow.security.tokens import read_token, saved_token_path
+
+if TYPE_CHECKING:
+    from tiflow.views.records import MasterInfo
+
+READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy machine that emulates its CPU
+STOP_S_MAX = 15.0
+POLL_S = 0.2
+PR_SET_PDEATHSIG = 1
+HOST = "127.0.0.1"
+#: default ports of the first master; those of the next masters are PORT_STEP higher, as with docker-compose
+PORT, HTTP_PORT, PORT_STEP = 10240, 10250, 1_000
+EXECUTOR_PORT = 10301  #: port of the first executor
+PLAN = "plan.json"  #: names and addresses, reused by the next start
+DESCRIPTION = "dev.json"  #: exists while the cluster is running
+#: Files with the token, which all users of the machine could read in the arguments of a browser or of curl
+LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
+_START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary to start a separate one"
+
+
+@command(local=True)
+@click.option("--data-dir", metavar="DIR", help="Directory for all data. Default: ~/.local/share/tiflow/dev.")
+@click.option("--fresh", is_flag=True, help="Delete the saved cluster and its jobs, and start an empty one.")
+@click.option("--temporary", is_flag=True, help="Start a separate, empty cluster, and delete it at the end.")
+@click.option(
+    "--masters", type=click.IntRange(1, 7), metavar="N", help="Number of masters of a new cluster. Default: 3."
+)
+@click.option(
+    "--executors", default=2, type=click.IntRange(0, 64), metavar="N", help="Number of executors. Default: 2."
+)
+@click.option("--slots", default=4, type=click.IntRange(1, 256), metavar="N", help="Slots per executor. Default: 4.")
+@click.option(
+    "--port-base",
+    type=click.IntRange(0, 65_000),
+    metavar="PORT",
+    help="First port to use; 0: any free ports. Default: 10240 and others, replaced if in use.",
+)
+@click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
+@click.option(
+    "--sandbox",
+    type=click.Choice(SANDBOX_LEVELS),
+    metavar="LEVEL",
+    help="Isolation of tasks: off, basic, user or strict. Default: basic.",
+)
+@click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser, and log in.")
+@click.option(
+    "--master-config",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Settings of all masters, for example [traces]; see conf/master.toml.",
+)
+@click.option("--parent", type=int, hidden=True, help="Also stop when this process, the parent, has ended.")
+def dev(
+    data_dir: str | None,
+    fresh: bool,
+    temporary: bool,
+    masters: int | None,
+    executors: int,
+    slots: int,
+    port_base: int | None,
+    job_types: str,
+    sandbox: str | None,
+    opens: bool,
+    master_config: str | None,
+    parent: int | None,
+) -> int:
+    """Run a cluster on this machine until Ctrl-C or SIGTERM, for development and tests.
+
+    The first master listens on 127.0.0.1:10240, the default address of clients. Ports in use are replaced by free
+    ones.
+
+    The cluster keeps its jobs, and continues them at its next start. Its masters keep their number and their ports
+    until you use --fresh.
+
+    You can kill processes to see what happens: they are not restarted. DIR/dev.json has the addresses and pids,
+    DIR/NAME.log the log of each process.
+
+    \b
+    Examples:
+      tiflow dev --open
+      tiflow dev --fresh
+      tiflow dev --masters 1 --executors 4 --slots 2 --data-dir ./dev
+    """
+    only_on_linux()
+    if masters is not None and masters % 2 == 0:
+        raise InvalidArgument(
+            f"--masters = {masters}: must be 1, 3, 5 or 7 (an even number tolerates no more failures than one master "
+            "less)"
+        )
+    if temporary and data_dir is not None:
+        raise InvalidArgument(f"--data-dir = {data_dir}: cannot be combined with --temporary; remove one of them")
+    if sandbox in ("user", "strict") and os.geteuid() == 0 and data_dir is None and not temporary:
+        raise InvalidArgument(
+            f"--sandbox = {sandbox}: tasks run as other users, who cannot reach the data in your home directory; add "
+            "--temporary, or --data-dir /var/tmp/tiflow-dev"
+        )
+    with ExitStack() as stack:
+        directory = _directory(data_dir, temporary, stack)
+        _lock(directory, stack)
+        if fresh:
+            _delete_cluster(directory)
+        stop = _StopSignals()
+        children = _plan(directory, masters, executors, port_base)
+        cluster = Cluster(directory, children, slots, job_types, master_config, sandbox or "basic")
+        if sandbox in ("user", "strict"):
+            _let_tasks_pass(directory, children, stack)
+        reserved = _reserve_ports(cluster.children, stack)
+        stack.callback(cluster.stop)
+        stack.callback((directory / DESCRIPTION).unlink, missing_ok=True)
+        cluster.start()
+        if not cluster.wait_ready(stop):
+            return 0
+        for one in reserved:
+            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        stack.callback(cluster.remove_tokens)
+        cluster.write_tokens()
+        _write_json(directory / DESCRIPTION, cluster.describe())
+        if not print_data(cluster.describe()):
+            _welcome(cluster, temporary)
+        if sandbox:
+            cluster.report_sandbox()
+        if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
+            echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
+        while not stop.asked and parent in (None, os.getppid()):
+            cluster.report_ended()
+            time.sleep(POLL_S)
+        echo("stopping", err=True)
+    return 0
+
+
+@dataclass
+class Child:
+    """A master or an executor."""
+
+    kind: str  #: master or executor
+    name: str
+    addr: str
+    http: str = ""  #: HTTP address of a master
+    process: "subprocess.Popen[bytes] | None" = None
+    reported: bool = False
+    log_start: int = 0  #: size of its log before this start
+
+    @property
+    def running(self) -> bool:
+        return self.process is not None and self.process.poll() is None
+
+
+@dataclass
+class Cluster:
+    """The child processes and their files."""
+
+    directory: Path
+    children: Sequence[Child]
+    slots: int
+    job_types: str = ""  #: as for `tiflow executor`
+    master_config: str | None = None
+    sandbox: str = "basic"
+    _logs: list[IO[bytes]] = field(default_factory=list)
+
+    @property
+    def master_addrs(self) -> str:
+        return ",".join(child.addr for child in self.children if child.kind == "master")
+
+    @property
+    def dashboard(self) -> str:
+        return f"http://{self.children[0].http}/"
+
+    @property
+    def token(self) -> str:
+        return read_token(str(self.directory / self.children[0].name / "admin-token"), "admin-token")
+
+    @property
+    def login_url(self) -> str:
+        from tiflow.client.admin.dashboard import login_url
+
+        return login_url(self.dashboard, self.token)
+
+    def start(self) -> None:
+        for child in self.children:
+            log = (self.directory / f"{child.name}.log").open("ab")
+            self._logs.append(log)
+            child.log_start = log.tell()
+            child.process = subprocess.Popen(
+                # -P: a secrets.py or click.py in the current directory must not replace the real module
+                [sys.executable, "-P", "-m", "tiflow", *self._arguments(child)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                process_group=0,  # Ctrl-C reaches only this process, which then stops the others in order
+                preexec_fn=_die_with_parent(os.getpid()),
+            )
+
+    def wait_ready(self, stop: "_StopSignals") -> bool:
+        """Wait until there is a leader and all executors are registered. Return False if stopped before that."""
+        from tiflow.client.client import Client
+
+        executors = sum(child.kind == "executor" for child in self.children)
+        deadline_s = time.monotonic() + READY_S_MAX
+        reason = "no master responds"
+        with Client(self.master_addrs, timeout_s=2.0) as client:
+            while not stop.asked:
+                for child in self.children:
+                    if not child.running:
+                        raise FailedPrecondition(f"{self._describe_end(child)}; see {self._log_path(child)}")
+                try:
+                    alive = sum(one.state == "alive" for one in client.executors())
+                    if alive >= executors and self._are_ours(client.raft_status()):
+                        return True
+                    reason = f"{alive} of {executors} executors have joined"
+                except TiflowError as error:
+                    reason = str(error)
+                if time.monotonic() >= deadline_s:
+                    raise Unavailable(
+                        f"the cluster was not ready in {READY_S_MAX:g} s: {reason}; see the logs in {self.directory}"
+                    )
+                time.sleep(POLL_S / 2)
+        return False
+
+    def _are_ours(self, masters: Sequence["MasterInfo"]) -> bool:
+        """Whether the masters are our children. Another cluster may use the same ports."""
+        return {master.pid for master in masters if master.reachable} <= {_pid(child) for child in self.children}
+
+    def report_ended(self) -> None:
+        """Print a message for each process that has ended since the last call."""
+        for child in self.children:
+            if not child.running and not child.reported:
+                child.reported = True
+                echo(self._describe_end(child), err=True)
+
+    def report_sandbox(self) -> None:
+        """Print the warnings of an executor about its sandbox. They are the same for all."""
+        if executor := next((child for child in self.children if child.kind == "executor"), None):
+            for line in self._log_path(executor).read_bytes()[executor.log_start :].splitlines():
+                if b"sandbox_incomplete" in line or b"tasks_cannot_" in line:
+                    echo(line.decode(errors="replace"), err=True)
+
+    def stop(self) -> None:
+        """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time."""
+        for kind in ("executor", "master"):
+            running = [child for child in self.children if child.kind == kind and child.running]
+            for child in running:
+                _signal(child, signal.SIGTERM)
+            deadline_s = time.monotonic() + STOP_S_MAX
+            while any(child.running for child in running) and time.monotonic() < deadline_s:
+                time.sleep(0.05)
+            for child in running:
+                if child.running:
+                    echo(f"killing {child.name}: it did not stop within {STOP_S_MAX:g} s", err=True)
+                    _signal(child, signal.SIGKILL)
+        for child in self.children:
+            if child.process is not None:
+                child.process.wait()
+        for log in self._logs:
+            log.close()
+
+    @property
+    def is_default(self) -> bool:
+        """Whether clients find this cluster without an address."""
+        return self.master_addrs.partition(",")[0] == DEFAULT_ADDRESS
+
+    def write_tokens(self) -> None:
+        if self.is_default:  # so that clients outlive the first master
+            write_file(dev_addresses_path(), self.master_addrs.encode())
+        write_login_page(self.directory / LOGIN_PAGE, self.login_url)
+        write_file(self.directory / CURL_HEADER, f"Authorization: Bearer {self.token}\n".encode())
+
+    def remove_tokens(self) -> None:
+        """Also remove those that the masters have saved for clients; one that was killed cannot do that."""
+        for name in (LOGIN_PAGE, CURL_HEADER):
+            (self.directory / name).unlink(missing_ok=True)
+        if self.is_default:
+            dev_addresses_path().unlink(missing_ok=True)
+        for address in self.master_addrs.split(","):
+            saved_token_path(address).unlink(missing_ok=True)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the content of dev.json."""
+        return {
+            "master_addrs": self.master_addrs,
+            "dashboard": self.dashboard,
+            "masters": [
+                {"name": child.name, "addr": child.addr, "http": child.http, "pid": _pid(child)}
+                for child in self.children
+                if child.kind == "master"
+            ],
+            "executors": [
+                {"name": child.name, "addr": child.addr, "pid": _pid(child)}
+                for child in self.children
+                if child.kind == "executor"
+            ],
+        }
+
+    def _arguments(self, child: Child) -> list[str]:
+        own = ["--addr", child.addr, "--name", child.name, "--data-dir", str(self.directory / child.name)]
+        if child.kind == "executor":
+            types = ["--job-types", self.job_types] if self.job_types else []
+            has_project = Path.cwd().is_relative_to(self.directory)
+            private = [self.directory / one.name for one in self.children] if has_project else [self.directory]
+            sandbox = [f"--sandbox={self.sandbox}", *(f"--sandbox-hide={path}" for path in private)]
+            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *sandbox]
+        single = self.master_addrs == child.addr
+        peers = [] if single else ["--peers", self.master_addrs]
+        config = ["--config", self.master_config] if self.master_config else []
+        return ["master", *config, *own, "--http-addr", child.http, "--finalize-after", "0s", *peers]
+
+    def _log_path(self, child: Child) -> Path:
+        return self.directory / f"{child.name}.log"
+
+    def _describe_end(self, child: Child) -> str:
+        code = child.process.returncode if child.process is not None else 0
+        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        lines = self._log_path(child).read_text(encoding="utf-8", errors="replace").splitlines()
+        # the last line of the log is the reason, unless the process was killed
+        return f"{child.name} {how}" + (f": {lines[-1].strip()}" if lines and code >= 0 else "")
+
+
+class _StopSignals:
+    """A flag that SIGINT and SIGTERM set."""
+
+    def __init__(self) -> None:
+        self.asked = False
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, self._ask)
+
+    def _ask(self, number: int, frame: FrameType | None) -> None:
+        self.asked = True
+
+
+def _directory(data_dir: str | None, temporary: bool, stack: ExitStack) -> Path:
+    if temporary:
+        data_dir = tempfile.mkdtemp(prefix="tiflow-dev-")
+        stack.callback(remove_tree, data_dir)
+    elif data_dir is None:
+        data_home = os.environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
+        data_dir = os.path.join(data_home, "tiflow", "dev")
+    return prepare_data_dir(data_dir, "--data-dir").resolve()
+
+
+def _delete_cluster(directory: Path) -> None:
+    """Delete only the files of the cluster, because the directory may also contain files of the user."""
+    for path in directory.iterdir():
+        if not re.fullmatch(r"[me]\d+(\.log)?", path.name):
+            continue
+        if path.is_dir() and not path.is_symlink():
+            remove_tree(str(path))
+        else:
+            path.unlink()
+    (directory / PLAN).unlink(missing_ok=True)
+
+
+def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack) -> None:
+    """Let tasks with other uids reach their boxes, until the end. All other parts of the cluster stay private."""
+    logs = [directory / f"{child.name}.log" for child in children]
+    for log in logs:
+        log.touch()
+        log.chmod(0o600)
+    mode = directory.stat().st_mode
+    with suppress(PermissionError):  # it belongs to another user; the executors report it if tasks cannot pass
+        directory.chmod(mode | 0o011)
+        stack.callback(directory.chmod, mode)
+
+
+def _lock(directory: Path, stack: ExitStack) -> None:
+    """Make sure that only one `tiflow dev` uses the directory."""
+    import fcntl  # not earlier: Windows imports this module to refuse the command
+
+    lock = stack.enter_context((directory / "lock").open("wb"))
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise FailedPrecondition(
+            f"--data-dir = {directory}: is in use by another `tiflow dev`; stop it, or start a second cluster with "
+            "--temporary or another --data-dir"
+        ) from None
+
+
+def _plan(directory: Path, masters: int | None, executors: int, port_base: int | None) -> list[Child]:
+    """Return the processes with names and addresses, and save them for the next start.
+
+    Masters identify each other by their gRPC addresses, so a saved cluster must keep these addresses.
+    """
+    saved = _saved_children(directory)
+    saved_addresses = [child.addr for child in saved if child.kind == "master"]
+    if masters is None:
+        masters = len(saved_addresses) or 3
+    if saved and masters != len(saved_addresses):
+        raise FailedPrecondition(
+            f"--masters = {masters}: the cluster in {directory} has {len(saved_addresses)}, which cannot change; "
+            f"leave out --masters, or {_START_EMPTY}"
+        )
+    children = _new_children(masters, executors, port_base)
+    if not port_base:
+        saved_by_name = {child.name: child for child in saved}
+        children = [saved_by_name.get(child.name, child) for child in children]
+        _replace_used_ports(children)
+    for address, child in zip(saved_addresses, children, strict=False):
+        if child.addr != address and port_base:
+            raise FailedPrecondition(
+                f"--port-base = {port_base}: the cluster in {directory} has a master at {address}, which cannot "
+                f"change; leave out --port-base, or {_START_EMPTY}"
+            )
+        if child.addr != address:
+            raise FailedPrecondition(
+                f"the cluster in {directory} needs {address}, which is in use; stop what listens there, or "
+                f"{_START_EMPTY}"
+            )
+    unused = saved[len(children) :]  # executors whose data stays, for a later start or for --fresh
+    _write_json(directory / PLAN, [(child.kind, child.name, child.addr, child.http) for child in children + unused])
+    return children
+
+
+def _saved_children(directory: Path) -> list[Child]:
+    plan = directory / PLAN
+    if not plan.exists():
+        return []
+    try:
+        return [Child(*one) for one in json.loads(plan.read_text(encoding="utf-8"))]
+    except (ValueError, TypeError) as error:
+        raise FailedPrecondition(f"{plan}: is damaged ({error}); {_START_EMPTY}") from None
+
+
+def _new_children(masters: int, executors: int, port_base: int | None) -> list[Child]:
+    """Return the processes with the ports that they prefer. Port 0 stands for any free port."""
+    count = 2 * masters + executors
+    if port_base is None:
+        ports = [port + PORT_STEP * number for number in range(masters) for port in (PORT, HTTP_PORT)]
+        ports += range(EXECUTOR_PORT, EXECUTOR_PORT + executors)
+    elif port_base == 0:
+        ports = [0] * count
+    else:
+        ports = list(range(port_base, port_base + count))
+    addresses = (f"{HOST}:{port}" for port in ports)
+    return [
+        *(Child("master", f"m{number}", next(addresses), next(addresses)) for number in range(masters)),
+        *(Child("executor", f"e{number}", next(addresses)) for number in range(executors)),
+    ]
+
+
+def _write_json(target: Path, value: object) -> None:
+    with atomic_writer(target, mode=0o666, durable=False) as file:
+        file.write(json.dumps(value, indent=2).encode() + b"\n")
+
+
+def _replace_used_ports(children: Sequence[Child]) -> None:
+    """Replace each port that is 0 or in use by a free one."""
+    with ExitStack() as stack:  # ports stay in use until all are chosen, so that they differ
+
+        def hold(address: str) -> str:
+            # this sets SO_REUSEADDR, because a previous cluster may have left connections
+            try:
+                server = socket.create_server((HOST, address_port(address)))
+            except OSError:
+                server = socket.create_server((HOST, 0))
+            stack.enter_context(server)
+            return f"{HOST}:{server.getsockname()[1]}"
+
+        for child in children:
+            child.addr = hold(child.addr)
+            if child.http:
+                child.http = hold(child.http)
+
+
+def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.socket]:
+    """Bind the ports along with the children. Once these sockets give up SO_REUSEADDR, no other user can take the
+    port of a child that was killed, and be trusted in its place."""
+    reserved = []
+    for address in filter(None, (address for child in children for address in (child.addr, child.http))):
+        reserved.append(one := stack.enter_context(socket.socket()))
+        one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with suppress(OSError):  # the child reports it
+            one.bind((HOST, address_port(address)))
+    return reserved
+
+
+def _die_with_parent(parent: int) -> Any:
+    """Return a function for the child to call, which makes the kernel kill it when this process dies."""
+    prctl = ctypes.CDLL(None, use_errno=True).prctl
+
+    def prepare() -> None:
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if os.getppid() != parent:  # the parent died before the call above
+            os._exit(1)
+
+    return prepare
+
+
+def _signal(child: Child, number: int) -> None:
+    if child.process is not None:
+        child.process.send_signal(number)
+
+
+def _pid(child: Child) -> int:
+    return child.process.pid if child.process is not None else 0
+
+
+def _welcome(cluster: Cluster, temporary: bool = False) -> None:
+    print_table(
+        ("NAME", "GRPC", "HTTP", "PID"),
+        [(child.name, child.addr, child.http or "-", _pid(child)) for child in cluster.children],
+    )
+    http = next(child.http for child in cluster.children if child.kind == "master")
+    program = _program()
+    export = f"export TIFLOW_MASTER_ADDRS={cluster.master_addrs}"
+    commands, also = [f"{program} executor list"], ""
+    if Path("examples/wordcount.toml").exists():
+        commands.append(f"{program} job run examples/wordcount.toml")
+    header = shlex.quote(str(cluster.directory / CURL_HEADER))
+    commands.append(f"curl -H @{header} --noproxy {HOST} http://{http}/api/v1/jobs")  # a proxy would see the token
+    if (has_context := _has_context()) or not cluster.is_default:
+        reason = (
+            "they use a context otherwise" if has_context else f"no master has the default address, {DEFAULT_ADDRESS}"
+        )
+        also = f"\nClients need these addresses, because {reason}.\n"
+        commands.insert(0, export)
+    if "TIFLOW_CONTEXT" in os.environ:
+        commands.insert(0, "unset TIFLOW_CONTEXT")
+    if (environment := os.environ.get("VIRTUAL_ENV")) and program == "tiflow":
+        commands.insert(0, f". {environment}/bin/activate")
+    lines = "\n".join(f"    {command}" for command in commands)
+    ending = "Its jobs are kept for the next start; add --fresh to start without them."
+    if temporary:
+        ending = "Its data is then deleted."
+    echo(
+        f"""
+The cluster is ready.
+Dashboard:      {cluster.login_url}
+Data and logs:  {cluster.directory}
+REST API:       http://{http}/api/v1/jobs
+Health:         http://{http}/readyz
+Metrics:        http://{http}/metrics
+
+Try it in another terminal:
+
+{lines}
+{also}
+Press Ctrl-C to stop the cluster. {ending}""",
+        indent=0,
+    )
+
+
+def _has_context() -> bool:
+    """Whether commands without an address would use a context, or fail because of one."""
+    try:
+        return "TIFLOW_CONTEXT" in os.environ or bool(read_config().current_context)
+    except InvalidArgument:
+        return True
+
+
+def _program() -> str:
+    """Return how to call this program: by its name, or by its path in a checkout."""
+    launcher = Path(__file__).resolve().parents[3] / "bin" / "tiflow"
+    if shutil.which("tiflow") or not launcher.exists():
+        return "tiflow"
+    here = Path.cwd()
+    return str(launcher.relative_to(here) if launcher.is_relative_to(here) else launcher)

@@ -1,0 +1,86 @@
+"""`tiflow executor`: runs an executor; with a subcommand, manages the executors of the cluster."""
+
+import click
+
+from tiflow.base.startup import importing
+from tiflow.cli.admin.executor_drain import drain, undrain
+from tiflow.cli.admin.executor_status import get, list_, log_, tasks
+from tiflow.cli.common.command import Group, only_on_linux
+from tiflow.cli.common.connection import connect
+
+
+@click.group(cls=Group, invoke_without_command=True)
+@click.option("--config", metavar="FILE", help="Settings file; see conf/executor.toml for all settings.")
+@click.option("--join", metavar="HOST:PORT,...", multiple=True, help="Addresses of one or more masters.")
+@click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10241.")
+@click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
+@click.option("--http-addr", metavar="HOST:PORT", help="Address of /metrics, /healthz and /readyz. Default: none.")
+@click.option("--name", help="Unique name. Default: from its token, certificate or address.")
+@click.option("--data-dir", metavar="DIR", help="Directory for results and logs. Default: ./data/executor.")
+@click.option("--labels", metavar="K=V,...", multiple=True, help="Labels that jobs can select, for example zone=eu.")
+@click.option("--resources", metavar="R=N,...", multiple=True, help="Resources, for example cpu=4,memory=8GiB,gpu=2.")
+@click.option(
+    "--slots", type=int, metavar="N", help="Number of tasks to run at the same time. Default: one per core."
+)
+@click.option("--job-types", metavar="T=M:C,...", multiple=True, help="Job types, for example primes=primes:Primes.")
+@click.option("--sandbox", metavar="LEVEL", help="Isolation of tasks: off, basic, user or strict. Default: basic.")
+@click.option("--sandbox-hide", metavar="PATH", multiple=True, help="Further path that tasks must not use.")
+@click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
+@click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
+@click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
+@click.option("--token-file", metavar="FILE", help="File with a token from `tiflow executor token`; enables TLS.")
+@click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); not needed with a token.")
+@click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
+@click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
+@click.option(
+    "--open-join/--no-open-join",
+    default=None,
+    help="For demonstrations: join without a token, and trust the first certificate of a master. Default: no.",
+)
+@click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
+@click.pass_context
+def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:
+    """Run an executor until SIGTERM or Ctrl-C. With a command: add, inspect or drain executors.
+
+    \b
+    Example, on the machine of a master:
+      tiflow executor --join 127.0.0.1:10240
+    On another machine:
+      tiflow executor --config conf/executor.toml --join ip0:10240 --addr 0.0.0.0:10241 \\
+          --advertise-addr ip1:10241 --token-file e7.token
+    """
+    if ctx.invoked_subcommand is not None:
+        return 0
+    only_on_linux()
+    from tiflow.config.executor import load_executor
+
+    settings = load_executor(config, **overrides)
+    # not earlier: the guardian must be forked before gRPC is loaded
+    with importing():
+        from tiflow.daemon import log  # noqa: F401  first
+        from tiflow.exec.main import run
+
+    return run(settings, config or "")
+
+
+@executor.command()
+@click.option("--name", required=True, help="Name of the executor.")
+@click.option("--ttl", default="15m", metavar="DURATION", help="Time after which it expires. Default: 15m.")
+def token(name: str, ttl: str) -> None:
+    """Print a token with which one executor can join.
+
+    The executor creates a key, and gets a certificate that it renews by itself. After that it needs no token.
+
+    \b
+    Example:
+      tiflow executor token --name e7 > e7.token
+    Then, on its machine:
+      tiflow executor --join ip0:10240 --addr ip1:10241 --token-file e7.token
+    """
+    from tiflow.cli.access.token import print_token, ttl_seconds
+
+    print_token(connect().tokens.create_for_executor(name, ttl_s=ttl_seconds(ttl)))
+
+
+for _command in (list_, get, tasks, log_, drain, undrain):
+    executor.add_command(_command)

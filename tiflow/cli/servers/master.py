@@ -1,0 +1,94 @@
+"""`tiflow master`: runs a master."""
+
+import click
+
+from tiflow.base.startup import importing
+from tiflow.cli.common.command import command, only_on_linux
+from tiflow.cli.common.output import print_data, print_table
+
+
+@command(local=True)
+@click.option("--config", metavar="FILE", help="Settings file; see conf/master.toml for all settings.")
+@click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10240.")
+@click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
+@click.option(
+    "--peers",
+    metavar="[NAME=]HOST:PORT,...",
+    multiple=True,
+    help="Advertise addresses of all masters, including this one. Default: a single master.",
+)
+@click.option(
+    "--finalize-after",
+    metavar="DURATION",
+    help='Time after which an upgrade of all masters is final, or "never". Default: 24h.',
+)
+@click.option(
+    "--raft-port",
+    type=int,
+    metavar="PORT",
+    help="Port for log replication between masters. Default: any free port.",
+)
+@click.option("--name", help="Unique name. Default: the advertise address.")
+@click.option("--data-dir", metavar="DIR", help="Directory for the log and snapshots. Default: ./data/master.")
+@click.option("--http-addr", metavar="HOST:PORT", help="Address for REST and metrics. Default: 127.0.0.1:10250.")
+@click.option(
+    "--metadata-url",
+    metavar="URL",
+    envvar="TIFLOW_METADATA_URL",
+    help="Metadata database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`) or none.",
+)
+@click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
+@click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
+@click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables TLS.")
+@click.option("--ca-key-path", metavar="FILE", help="Private key of the CA, to sign for this master and executors.")
+@click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
+@click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
+@click.option(
+    "--tokens",
+    metavar="NAME:ROLE:FILE",
+    multiple=True,
+    help="Accept the token in FILE; may be repeated. See `tiflow token generate`.",
+)
+@click.option(
+    "--open-join/--no-open-join",
+    default=None,
+    help="For demonstrations: let peers and executors join without a token in the first hour. Default: no.",
+)
+@click.option("--insecure", is_flag=True, default=None, help="Use no TLS, and let every caller do anything.")
+@click.option(
+    "--restore-from-metadata",
+    is_flag=True,
+    help="Restore jobs from the metadata database, after the disks of all masters were lost.",
+)
+@click.option("--print-timings", is_flag=True, help="Print all timeouts that follow from the settings, and exit.")
+def master(config: str | None, *, restore_from_metadata: bool, print_timings: bool, **overrides: object) -> int:
+    """Run a master until SIGTERM or Ctrl-C.
+
+    \b
+    Example, a single master:
+      tiflow master
+    One of three masters; the same on ip1 and ip2 with their own --advertise-addr:
+      tiflow master --config conf/master.toml --addr 0.0.0.0:10240 --advertise-addr ip0:10240 \\
+          --peers ip0:10240,ip1:10240,ip2:10240 --ca-path ca.pem --ca-key-path ca-key.pem
+    """
+    only_on_linux()
+    from tiflow.config.master import load_master
+
+    settings = load_master(config, **overrides)
+    if print_timings:
+        rows = settings.timings().table()
+        if not print_data([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows]):
+            print_table(("TIMING", "MS", "MEANING"), rows)
+        return 0
+    from tiflow.daemon import log  # noqa: F401  first
+    from tiflow.daemon.eventloop import prepare_grpc
+
+    prepare_grpc()
+    with importing():
+        from tiflow.exec.boxes.confinement import hide_from_tasks
+        from tiflow.master.main import run
+
+    def hide(paths: list[str]) -> None:
+        hide_from_tasks([*paths, config or ""])
+
+    return run(settings, hide_from_tasks=hide, restore=restore_from_metadata)
