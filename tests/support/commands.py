@@ -5,11 +5,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
 from tests.support.cluster import Cluster, eventually
-from tiflow.cli.config import ContextInfo
+from tiflow.cli.access.config import ContextInfo
+from tiflow.cli.common.several import Deleted
 from tiflow.cli.job.records import JobDescription, LogRecord, SentSignal, SubmittedJob
-from tiflow.cli.schedule import StartedRun
-from tiflow.cli.several import Deleted
-from tiflow.cli.top.state import Snapshot
+from tiflow.cli.schedules.schedule import StartedRun
 from tiflow.client.files import TaskFile
 from tiflow.client.results import Result
 from tiflow.errors import TiflowError
@@ -24,7 +23,7 @@ FILES = {
     "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nattempts = 1',
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
     "long.toml": 'type = "fake"\n[config]\nworker-count = 1',
-    "asking.py": "import tiflow\n@tiflow.job\ndef ask(name): return tiflow.wait_for_signal(name)",
+    "asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
 }
 
 
@@ -77,7 +76,6 @@ LINES = (
     Line("job signal asked answer 42", SentSignal),
     Line("job steps asked", steps.JobSteps),
     Line("status", overview.ClusterOverview),
-    Line("top --once", Snapshot),
     Line("events --tail 20", list[ClusterEvent]),
     Line("ui --no-browser", overview.Dashboard),
     Line("job cancel --all --search stuck --dry-run", list[_Job]),

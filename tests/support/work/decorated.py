@@ -41,12 +41,3 @@ def note_run(log: Path) -> int:
     with log.open("a") as file:
         file.write(".")
     return log.stat().st_size
-
-
-class Counter:
-    def __init__(self, start: int) -> None:
-        self.count = start
-
-    def next(self, _: object) -> tuple[int, int]:
-        self.count += 1
-        return os.getpid(), self.count

@@ -7,14 +7,14 @@ import click
 from msgspec import DecodeError, json
 
 from tiflow.base.terminal import size
-from tiflow.cli.command import command
-from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB, SCHEDULE
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo, is_wide, json_line, note, print_data, print_table, span, when
 from tiflow.cli.job.records import SentSignal
 from tiflow.cli.job.submission import follow_job, print_id
 from tiflow.cli.job.text import cell_text, verdict
-from tiflow.cli.names import JOB, SCHEDULE
-from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_wide, json_line, note, print_data, print_table, span, when
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def start(name: str, words: tuple[str, ...], job_id: str, waits: bool) -> int:
       tiflow job start report '{"year": 2026}' --wait
     """
     args, kwargs = _arguments(words)
-    handle = connect().start(name, *args, id=job_id, kwargs=kwargs)
+    handle = connect().function(name).options(id=job_id).start(*args, **kwargs)
     if not waits:
         print_id(handle)
         return 0
@@ -86,7 +86,7 @@ def _value(text: str) -> Any:
 def signal(job_id: str, name: str, value: str) -> None:
     """Send a signal to a durable job.
 
-    The job gets VALUE from tiflow.wait_for_signal(NAME), now or later. VALUE is JSON, or else a string.
+    The job gets VALUE from tiflow.signal(NAME).result(), now or later. VALUE is JSON, or else a string.
     Default: null.
 
     \b
