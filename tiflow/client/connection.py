@@ -18,6 +18,7 @@ from tiflow.base.values import parse_address
 from tiflow.client.calls.pool import PoolExecutor
 from tiflow.client.calls.pool_job import THREAD_NAME, BrokenPool, PoolJob
 from tiflow.client.calls.pool_output import name_of
+from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.calls.tally import Tally
 from tiflow.client.calls.unread import Unread
 from tiflow.client.client import Client
@@ -30,9 +31,8 @@ from tiflow.client.submission import check_imported, current_directory
 from tiflow.client.target import CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
-from tiflow.rpc.own_task import own_task
-from tiflow.client.calls.runner import ClusterRunner
 from tiflow.python.runner import Arguments
+from tiflow.rpc.own_task import own_task
 
 T = TypeVar("T")
 
@@ -61,7 +61,9 @@ class Cluster:
         self._pid, self._task = os.getpid(), own_task()
         self._is_of_main_thread = threading.current_thread() is threading.main_thread()
 
-    def _send(self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Sequence[Arguments]) -> list[Any]:
+    def _send(
+        self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Sequence[Arguments]
+    ) -> list[Any]:
         """Submit calls to the pool for this function and these `PoolOptions`, and return their futures."""
         options = {"labels": {"function": name_of(function)[:60]}, **options}
         key = repr((sorted(options.items()), current_directory(), sys.path))  # a pool keeps these two as they were

@@ -1,5 +1,6 @@
 """The public names of `tiflow`, which loads this module when one of them is first used."""
 
+from tiflow.client.calls.call_options import CallOptions as CallOptions
 from tiflow.client.calls.pool import PoolExecutor as PoolExecutor
 from tiflow.client.calls.pool_job import BrokenPool as BrokenPool
 from tiflow.client.client import Client as Client
@@ -29,15 +30,14 @@ from tiflow.errors import TaskStopped as TaskStopped
 from tiflow.errors import TiflowError as TiflowError
 from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
+from tiflow.python.future import Future as Future
 from tiflow.replay.perform import CurrentStep as CurrentStep
 from tiflow.replay.perform import current as current
-from tiflow.client.calls.call_options import CallOptions as CallOptions
 from tiflow.sdk.task import Task as Task
 from tiflow.sdk.task import task as task
 from tiflow.sdk.waiting import as_completed as as_completed
 from tiflow.sdk.waiting import gather as gather
 from tiflow.sdk.waiting import wait as wait
-from tiflow.python.future import Future as Future
 from tiflow.sdk.workflow import DurableOptions as DurableOptions
 from tiflow.sdk.workflow import Workflow as Workflow
 from tiflow.sdk.workflow import signal as signal

@@ -9,7 +9,6 @@ from typing import Any, TypeAlias
 
 from tiflow.python import reducers, script
 from tiflow.python.pickler import BoundedPickler
-from tiflow.python.running import run
 
 COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer has created what is larger
 

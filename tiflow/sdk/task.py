@@ -38,9 +38,7 @@ class Task(Function, Generic[P, R]):
         return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
 
     @overload
-    def submit(
-        self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs
-    ) -> "Future[V]": ...
+    def submit(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...
     @overload
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
     def submit(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -172,5 +170,7 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
             f"tiflow.task needs a function, got {function!r:.80}; options have names, as in @tiflow.task(retries=3)"
         )
     if isinstance(function, Function) and not isinstance(function, Task):
-        raise TypeError(f"{function.__name__} is a workflow, so it cannot be a task; write {function.__name__}.start()")
+        raise TypeError(
+            f"{function.__name__} is a workflow, so it cannot be a task; write {function.__name__}.start()"
+        )
     return Task(function, options)

@@ -10,10 +10,10 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from tiflow.base.values import parse_duration_ms
+from tiflow.client.calls.call_options import pool_options
 from tiflow.client.options import FollowUp, check_name
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
-from tiflow.client.calls.call_options import pool_options
 from tiflow.spec.model import Limits, Millis
 from tiflow.spec.steps import NAME_CHARS_MAX, WAIT_MS_MAX
 
