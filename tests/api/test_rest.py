@@ -127,7 +127,7 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
 
     job = http("GET", "jobs/engine?include_config=true")
 
-    assert job.items() >= {"type": "FakeJob", "state": "waiting", "error": None, "selectors": selectors}.items()
+    assert job.items() >= {"type": "FakeJob", "state": "Created", "error": None, "selectors": selectors}.items()
     assert json.loads(b64decode(job["config"])) == {"source-url": "http://******@host/", "password": "******"}
     assert http.all("jobs?type=FakeJob", "jobs", "id") == ["engine"]
     assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
@@ -149,8 +149,8 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
 
     id = http("POST", f"jobs?{tenant}", body, content_type=content_type)["id"]
 
-    eventually(lambda: http("GET", f"jobs/{id}?{tenant}")["state"] == "succeeded", within_s=60)
-    query = f"{tenant}&type=FakeJob&state=succeeded&page_size=10&page_token="
+    eventually(lambda: http("GET", f"jobs/{id}?{tenant}")["state"] == "Finished", within_s=60)
+    query = f"{tenant}&type=FakeJob&state=Finished&page_size=10&page_token="
     (without,) = http("GET", f"jobs?{query}")["jobs"]
     (listed,) = http("GET", f"jobs?{query}&include_config=true")["jobs"]
     assert without["config"] == ""

@@ -84,7 +84,7 @@ LINES = (
     Line("job cancel stuck long", list[_Job]),
     Line("job delete copy", records.DeletedJob),
     Line("schedule create nightly --cron @daily --file job.toml", _Schedule),
-    Line("schedule update nightly --keep 3", _Schedule),
+    Line("schedule update nightly --overlap allow", _Schedule),
     Line("schedule trigger nightly", StartedRun),
     Line("schedule list", list[_Schedule]),
     Line("schedule get nightly", _Schedule),

@@ -113,7 +113,6 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/schedules.py", 'if schedule.overlap == "replace":', "if False:"),
     ("apply/schedules.py", "        next_at_ms=first_unhandled(schedule, command.next_at_ms),\n", ""),
     ("apply/schedules.py", "if isinstance(job, Job) and job.uid == state.revision:", "if isinstance(job, Job):"),
-    ("apply/schedules.py", "len(ended) - schedule.keep", "len(ended) - 1 - schedule.keep"),
     ("apply/schedules.py", "and known.token == command.token:", "and True:"),
     ("apply/schedules.py", "if schedule.paused is not command.paused:", "if True:"),
     ("state/commit.py", "and not schedule.paused else None", "else None"),

@@ -66,7 +66,6 @@ def _settings(*, is_new: bool) -> Callable[[Callable[..., Any]], Any]:
             "skip",
             type=click.Choice(["skip", "run-once"]),
         ),
-        option("--keep", "Number of ended runs to keep.", 10, type=click.IntRange(1, 100), metavar="N"),
         dry_run_option,
     ]
 

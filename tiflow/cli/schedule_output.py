@@ -10,7 +10,7 @@ from tiflow.errors import InvalidArgument
 if TYPE_CHECKING:
     from tiflow.views.records import RunInfo, ScheduleInfo
 
-_WIDE = ("OVERLAP", "MISSED", "KEEP", "VERSION")
+_WIDE = ("OVERLAP", "MISSED", "VERSION")
 
 
 def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
@@ -27,7 +27,6 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
                 one.runs[0].state if one.runs else "-",
                 one.overlap,
                 one.missed,
-                one.keep,
                 one.version or "-",
                 one.note or "-",
             )
@@ -38,7 +37,7 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
 
 
 def print_settings(info: "ScheduleInfo", *more: tuple[str, str]) -> None:
-    settings = ("overlap", info.overlap), ("missed", info.missed), ("keep", info.keep)
+    settings = ("overlap", info.overlap), ("missed", info.missed)
     cron = f"{info.cron} ({info.timezone})" if info.cron else ""
     alarms = ("on-failure", info.on_failure), ("on-success", info.on_success)
     print_fields([("name", info.name), ("version", info.version), ("cron", cron), *settings, *alarms, *more])

@@ -60,7 +60,6 @@ class Schedules:
         timezone: str = "UTC",
         overlap: str = "skip",
         missed: str = "skip",
-        keep: int = 10,
         paused: bool = False,
         replace: bool = False,
         project: str = "",
@@ -82,7 +81,6 @@ class Schedules:
                 previous run, which is canceled.
             missed: What to do about times more than a minute ago at which there was no leader: "skip" them, or
                 "run-once" to start a single run for all of them.
-            keep: Number of ended runs to keep. Older ones are deleted.
             paused: Create the schedule in the paused state.
             replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
             project: See `Client.submit`.
@@ -105,7 +103,6 @@ class Schedules:
             timezone=timezone,
             overlap=overlap,
             missed=missed,
-            keep=keep,
             paused=paused,
             replaces=replace,
             token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same schedule
@@ -124,7 +121,6 @@ class Schedules:
         timezone: str | None = None,
         overlap: str | None = None,
         missed: str | None = None,
-        keep: int | None = None,
         on_failure: FollowUp | None = None,
         on_success: FollowUp | None = None,
         dry_run: bool = False,
@@ -141,7 +137,7 @@ class Schedules:
         """
         check_type("name", name, str)
         token = ids.new_uid(self._rng)
-        request = api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, keep, dry_run)
+        request = api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, dry_run)
         if spec is None and (on_failure is not None or on_success is not None):
             raise InvalidArgument("spec: is missing; on_failure and on_success belong to the job, so pass it, too")
         if spec is None:

@@ -72,10 +72,8 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
 
 class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """How long logs are kept. Results are kept until their job is deleted."""
+    """Limits for the disk. Within them, logs and results are kept as long as their job."""
 
-    #: maximum age of the newest output of a job
-    logs_age: Annotated[Duration, Between("1s", "366d")] = Duration("168h")
     #: maximum size of all logs; those of the jobs with the oldest output are deleted first
     logs_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("10GiB")
     #: free disk space below which an executor accepts no new tasks

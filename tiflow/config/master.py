@@ -84,8 +84,10 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """When archived jobs expire from the masters."""
 
-    #: time from the end of a job
-    keep: Annotated[Duration, Between("0s", "3650d")] = Duration("30d")
+    #: time from the end of a job that has succeeded, unless the job has its own `keep`
+    keep: Annotated[Duration, Between("0s", "3650d")] = Duration("7d")
+    #: the same for a job that has failed or was canceled
+    keep_failed: Annotated[Duration, Between("0s", "3650d")] = Duration("30d")
     #: approximate size of all archived jobs with their checkpoints; above it, succeeded jobs expire first
     size_max: Annotated[Size, Between("1B", "1024TiB")] = Size("4GiB")
 

@@ -26,7 +26,7 @@ from tiflow.meta import schema
 from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
 from tiflow.meta.queries import History
 from tiflow.meta.records import EventRow
-from tiflow.meta.tables import JOB_EVENTS, JOBS
+from tiflow.meta.tables import JOB_EVENTS, JOBS, TERMINAL
 from tiflow.meta.writer import chunks, delete_rows
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import ArchivedJob, JobState
@@ -105,6 +105,13 @@ class Extent(Struct, frozen=True):
         return self.position == 0 or page.horizon <= self.position
 
 
+class Keep(Struct, frozen=True):
+    """How long jobs without a `keep` of their own stay, from their end."""
+
+    succeeded_ms: Millis
+    failed_ms: Millis  #: also for canceled jobs, which can be retried, too
+
+
 class ArchiveFile:
     """The archive in a directory; the first write creates it. Methods raise SQLAlchemyError and OSError. One thread
     may write while others read."""
@@ -173,19 +180,19 @@ class ArchiveFile:
             return [(_key_of(row), Use(row.use), row.ended_at_ms) for row in connection.execute(query)]
 
     def expirable(
-        self, ended_before_ms: Millis, size_bytes_max: int, kept: Container[int], limit: int
+        self, now_ms: Millis, keep: Keep, size_bytes_max: int, kept: Container[int], limit: int
     ) -> dict[ArchivedJob, int]:
         """Return up to `limit` jobs that should expire, with their `mod_revision`, but none with a uid in `kept`.
 
-        First come the jobs that ended before a time. While the remaining jobs are larger than `size_bytes_max`, the
+        First come the jobs whose time is over. While the remaining jobs are larger than `size_bytes_max`, the
         project that has the most bytes loses a job: a succeeded job if it has one. So no project can reduce the
         history of another below an equal share. Within each class, the job that ended first expires first.
         """
-        is_old = JOBS.c.ended_at_ms < ended_before_ms
         has_succeeded = JOBS.c.state == str(JobState.SUCCEEDED)
         with self._engine.connect() as connection, ExitStack() as stack:
             connection.exec_driver_sql("BEGIN")
-            rows = list(islice(stack.enter_context(closing(_oldest_first(connection, kept, is_old))), limit))
+            rows = _overdue(connection, now_ms, keep, kept, limit)
+            overdue = {row.uid for row in rows}
             sizes = Counter[str](dict(connection.execute(sa.select(PROJECT_SIZES)).all()))
             for row in rows:
                 sizes[row.project] -= row.archived_bytes
@@ -193,8 +200,9 @@ class ArchiveFile:
             while sizes and len(rows) < limit and sizes.total() > size_bytes_max:
                 ((project, _),) = sizes.most_common(1)
                 if project not in queues:
-                    is_own = ~is_old & (project == _PROJECT)
-                    queue = _oldest_first(connection, kept, is_own & has_succeeded, is_own & ~has_succeeded)
+                    is_own = JOBS.c.uid.not_in(overdue) & (project == _PROJECT)
+                    by_end = [JOBS.c.ended_at_ms]
+                    queue = _in_order(connection, kept, by_end, is_own & has_succeeded, is_own & ~has_succeeded)
                     queues[project] = stack.enter_context(closing(queue))
                 if (row := next(queues[project], None)) is None:
                     break
@@ -223,7 +231,7 @@ class ArchiveFile:
             with self._engine.begin() as connection:
                 for name, columns in (
                     ("state", "state, uid"),
-                    ("end", "ended_at_ms"),
+                    ("expiry", "kept_until_ms, state, ended_at_ms"),
                     ("project", f"{_PROJECT}, ended_at_ms"),
                     ("project_and_state", f"{_PROJECT}, state, ended_at_ms"),
                 ):
@@ -255,10 +263,25 @@ def _add_to_projects(connection: sa.Connection, growth: Counter[str]) -> None:
     connection.execute(PROJECT_SIZES.delete().where(PROJECT_SIZES.c.size_bytes == 0))
 
 
-def _oldest_first(connection: sa.Connection, kept: Container[int], *conditions: Any) -> Generator[Any, None, None]:
-    """Yield the jobs that meet the first condition in the order of their ends, then those that meet the next one."""
+def _overdue(connection: sa.Connection, now_ms: Millis, keep: Keep, kept: Container[int], limit: int) -> list[Any]:
+    """Return up to `limit` jobs whose time is over. Each query reads one range of the index `jobs_by_expiry`."""
+    conditions = [JOBS.c.kept_until_ms.between(1, now_ms)]
+    for state in TERMINAL:
+        keep_ms = keep.failed_ms
+        if state == JobState.SUCCEEDED:
+            keep_ms = keep.succeeded_ms
+        conditions.append((JOBS.c.kept_until_ms == 0) & (JOBS.c.state == state) & (JOBS.c.ended_at_ms < now_ms - keep_ms))
+    order = JOBS.c.kept_until_ms, JOBS.c.state, JOBS.c.ended_at_ms
+    with closing(_in_order(connection, kept, order, *conditions)) as rows:
+        return list(islice(rows, limit))
+
+
+def _in_order(
+    connection: sa.Connection, kept: Container[int], order: Sequence[Any], *conditions: Any
+) -> Generator[Any, None, None]:
+    """Yield the jobs that meet the first condition in this order, then the jobs that meet the next condition."""
     names = ("id", "uid", "state", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
-    query = sa.select(_PROJECT.label("project"), *(JOBS.c[name] for name in names)).order_by(JOBS.c.ended_at_ms)
+    query = sa.select(_PROJECT.label("project"), *(JOBS.c[name] for name in names)).order_by(*order)
     for condition in conditions:
         with connection.execute(query.where(condition)) as rows:
             yield from (row for row in rows if row.uid not in kept)

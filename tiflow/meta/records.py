@@ -26,6 +26,7 @@ class JobRow(Struct, frozen=True, kw_only=True):
     submitted_at_ms: Millis
     started_at_ms: Millis = 0  #: 0: not started
     ended_at_ms: Millis = 0  #: 0: not ended
+    kept_until_ms: Millis = 0  #: when the job expires by its own `keep`; 0: it has no `keep`, or has not ended
     mod_revision: int  #: 0: the database has rejected the job, so the row is only a placeholder
     #: Approximate size of the job in the archive of the masters; 0: it is not archived. An archived job is always
     #: written with all its events and checkpoints, so this also shows that the database has the whole job.

@@ -78,6 +78,7 @@ JOBS = sa.Table(
     sa.Column("submitted_at_ms", sa.BigInteger, nullable=False),
     sa.Column("started_at_ms", sa.BigInteger, nullable=False),
     sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
+    sa.Column("kept_until_ms", sa.BigInteger, nullable=False),
     sa.Column("mod_revision", sa.BigInteger, nullable=False, index=True),
     sa.Column("archived_bytes", sa.BigInteger, nullable=False),
     sa.Column("info", _BYTES, nullable=True),

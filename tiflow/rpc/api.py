@@ -493,7 +493,6 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     timezone: Text
     overlap: Text
     missed: Text
-    keep: Count  #: number of ended runs to keep
     token: Text
     paused: bool = False
     replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
@@ -511,7 +510,6 @@ class UpdateSchedule(Request[ScheduleInfo], frozen=True):
     timezone: Text | None = None
     overlap: Text | None = None
     missed: Text | None = None
-    keep: Count | None = None
     dry_run: bool = False
 
 

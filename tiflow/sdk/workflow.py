@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-SCHEDULE_OPTIONS = ("cron", "timezone", "overlap", "missed", "keep")
+SCHEDULE_OPTIONS = ("cron", "timezone", "overlap", "missed")
 _OWN_OPTIONS = ("id", "labels", "on_failure", "on_success")
 
 
@@ -35,7 +35,6 @@ class DurableOptions(TypedDict, total=False):
     timezone: str | None
     overlap: str | None
     missed: str | None
-    keep: int | None
     timeout: float | str | None  #: time limit for the whole job, in seconds or as in ``"2h"``; at most 30 days
     #: as in `CommonOptions`, or another function of `tiflow.job`; if that has a parameter, it gets the event
     on_failure: FollowUp | Callable[..., Any] | None

@@ -44,6 +44,7 @@ DAY_S = 86_400
 DAY_MS = DAY_S * 1_000
 CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
+KEEP_MS_MAX = 3_650 * DAY_MS
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
 INPUTS_MAX = 10_000  #: patterns per group
@@ -387,6 +388,8 @@ class JobSpec(Record, frozen=True):
     job_timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
     #: time limit from the submission to the first placement of a task; 0 means unlimited
     queue_timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
+    #: how long the job is kept after its end; None: as `[archive]` in the settings of the masters says
+    keep_ms: Annotated[Millis | None, Between(0, KEEP_MS_MAX)] = None
     project: Id = DEFAULT_PROJECT  #: project whose quotas and share of the slots the job uses
     open: bool = False  #: whether groups can be added while the job runs, as in pools and framework jobs
     #: time without a request from the client after which the job fails; 0 if the job does not depend on a client

@@ -61,7 +61,7 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
 
 def parse_states(names: Iterable[str], key: str) -> tuple[State, ...]:
     """Parse the names of states, in any case. Raises InvalidArgument."""
-    known = {state.lower(): state for state in STATES}
+    known: dict[str, State] = {state: state for state in STATES}
     try:
         return tuple(dict.fromkeys(known[name.lower()] for name in names))
     except KeyError as error:

@@ -282,7 +282,6 @@ class ScheduleInfo(Struct, frozen=True):
     timezone: str  #: name of the time zone in which `cron` is evaluated
     overlap: str  #: skip, allow or replace, if the previous run has not ended
     missed: str  #: skip or run-once, for times without a leader
-    keep: int  #: number of ended runs that are kept
     paused: bool  #: whether the schedule is paused
     next_at_ms: Millis | None  #: time of the next run; None if the schedule is paused or never fires again
     last_at_ms: Millis | None  #: latest time at which the schedule fired; None if it never did

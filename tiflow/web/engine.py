@@ -11,11 +11,16 @@ from tiflow.spec.job_file import parse_job
 from tiflow.spec.masking import masked, masked_config
 from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.views import stale
+from tiflow.views.job_filter import STATES
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 
 OUR_TYPES = {"FakeJob": "fake"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
+#: The engine's clients expect these words for the states of its job types.
+_THEIR_STATES: dict[str, str] = {state: state.title() for state in STATES}
+_THEIR_STATES |= {"waiting": "Created", "succeeded": "Finished"}
+OUR_STATES = {theirs: ours for ours, theirs in _THEIR_STATES.items()}
 TOML_STEPS_MAX = 1_000_000
 #: The engine's clients send these in the query or the body, often with made-up values, so they choose no project.
 TENANT_FIELDS = ("tenant_id", "project_id", "tenantId", "projectId")
@@ -45,7 +50,8 @@ class JobError(Struct, frozen=True):
 
 
 class Job(JobInfo, frozen=True):
-    """A job. `config`, `selectors` and `spec` are filled only with `include_config`."""
+    """A job. `config`, `selectors` and `spec` are filled only with `include_config`. A job of the type FakeJob has
+    the states of the TiDB tiflow engine, such as Created, Running and Finished."""
 
     error: JobError | None = None  # type: ignore[assignment]
     spec: dict[str, Any] | None = None  # type: ignore[assignment]
@@ -83,6 +89,8 @@ def job_view(info: JobInfo) -> Job:
         "members": members,
         "detail": json.encode(members[0].status) if members else b"",
     }
+    if info.type in _THEIR_TYPES:
+        more["state"] = _THEIR_STATES.get(info.state, info.state)
     if info.spec is not None:
         more["spec"] = masked(info.spec)
         for group in info.spec.groups[:1]:

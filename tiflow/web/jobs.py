@@ -17,9 +17,9 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job
 from tiflow.spec.model import JobSpec
 from tiflow.spec.validate import check_job
-from tiflow.views.job_filter import JobFilter
+from tiflow.views.job_filter import STATES, JobFilter, parse_states
 from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
-from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
+from tiflow.web.engine import OUR_STATES, OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
 WAIT_MS_MAX = 30_000
@@ -28,7 +28,9 @@ PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after th
 IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets masked")]
 
 
-_PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter)]
+_States = Annotated[tuple[str, ...], Meta(max_length=100, description=", ".join(STATES))]
+_PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter) if field.name != "state"]
+_PAGE_FIELDS.insert(0, ("state", _States, ()))  # the clients of the TiDB tiflow engine use other words
 JobList = defstruct(
     "JobList", [*_PAGE_FIELDS, ("include_config", IncludeConfig, False)], bases=(Paging,), frozen=True
 )
@@ -65,7 +67,6 @@ class ScheduleSettings(Parameters, frozen=True):
     timezone: str = "UTC"
     overlap: Literal["skip", "allow", "replace"] = "skip"
     missed: Literal["skip", "run-once"] = "skip"
-    keep: api.Count = 10
     paused: bool = False
 
 
@@ -102,6 +103,7 @@ class Events(Struct, frozen=True):
 
 async def list_jobs(call: Call) -> Jobs:
     wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
+    wanted = replace(wanted, state=parse_states((OUR_STATES.get(name, name) for name in wanted.state), "state"))
     page = await find_jobs(call, wanted, call.position(api.Count, 0), call.query.size)
     is_counted = wanted.has_only_states and not call.by.principal.projects
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None

@@ -3,6 +3,7 @@
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
+from tiflow.meta.archive_file import Keep
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
@@ -77,7 +78,8 @@ class Master(Member):
         self.checkpoints = ReplicatedCheckpoints(
             machine, self.proposer, self.node.barrier, copy, values, self.mirror, term
         )
-        retention = Retention(0, *world.archive_limits, trusts_clock=lambda: True)
+        age_ms, size_bytes = world.archive_limits
+        retention = Retention(0, Keep(age_ms, age_ms), size_bytes, trusts_clock=lambda: True)
         self.jobs = Archive(machine, self.proposer, copy, self.checkpoints, self.mirror, retention, term)
 
     def _wake_projector(self):

@@ -56,15 +56,15 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
         return json.loads(cluster.cli("schedule", *line.split(), "--json", check=True).stdout)
 
     client = cluster.client()
-    create = "create s --cron @yearly --file job.toml --project research --keep 7 --paused"
+    create = "create s --cron @yearly --file job.toml --project research --overlap allow --paused"
     assert len(run(f"{create} --dry-run")["times_ms"]) == 5
     run(create)
     first = client.schedules.trigger("research:s")
     first.wait(timeout_s=60)
 
-    assert run("update research:s --keep 1 --dry-run")["keep"] == 1
+    assert run("update research:s --overlap skip --dry-run")["overlap"] == "skip"
     changed = run("update research:s --timezone Asia/Tokyo")
-    assert [changed[key] for key in ("cron", "timezone", "keep", "paused")] == ["0 0 1 1 *", "Asia/Tokyo", 7, True]
+    assert [changed[key] for key in ("cron", "timezone", "overlap", "paused")] == ["0 0 1 1 *", "Asia/Tokyo", "allow", True]
     (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
     run("update research:s --file new.toml")
     second = client.schedules.trigger("research:s")
@@ -81,7 +81,7 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
 def test_concurrent_changes_of_a_schedule_all_take_effect(cluster: Cluster):
     schedules = cluster.client().schedules
     schedules.create("c", tiflow.load_job(str(cluster.directory / "job.toml")), "@yearly")
-    changes = {"cron": "0 0 1 * *", "timezone": "Asia/Tokyo", "overlap": "allow", "missed": "run-once", "keep": 3}
+    changes = {"cron": "0 0 1 * *", "timezone": "Asia/Tokyo", "overlap": "allow", "missed": "run-once"}
 
     with ThreadPoolExecutor(6) as threads:
         calls = [threads.submit(schedules.pause, "c")]

@@ -17,7 +17,7 @@ def every_second(cluster: Cluster) -> Callable[[], list[str]]:
     """Create a schedule. Return a function that lists the ids of its runs, which contain their times."""
     file, client = cluster.directory / "job.toml", cluster.client()
     file.write_text('argv = ["true"]')
-    cluster.cli("schedule", "create", "t", "--cron", "* * * * * *", "--keep", "100", "--file", str(file), check=True)
+    cluster.cli("schedule", "create", "t", "--cron", "* * * * * *", "--file", str(file), check=True)
     return lambda: [run.id for run in client.schedules.get("t").runs]
 
 

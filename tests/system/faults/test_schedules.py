@@ -17,7 +17,7 @@ def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Ca
     client, ran = cluster.client(), tmp_path / "ran"
     ran.touch()
     spec = JobSpec("", (GroupSpec("g", Command(("sh", "-c", f"echo $TIFLOW_JOB_ID >> {ran}"))),))
-    client.schedules.create("tick", spec, "* * * * * *", overlap="allow", keep=100)
+    client.schedules.create("tick", spec, "* * * * * *", overlap="allow")
 
     for _ in range(3):
         seen = len(ran.read_text().splitlines())
@@ -30,7 +30,7 @@ def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Ca
     eventually(lambda: len(ran.read_text().splitlines()) >= seen + 2, within_s=30)
     client.schedules.pause("tick")
 
-    runs = client.schedules.get("tick").runs
+    runs = client.list(schedule="tick")
     ids = [run.id for run in reversed(runs)]
     eventually(lambda: all(client.get(id).state == "succeeded" for id in ids), within_s=30)
     assert sorted(ran.read_text().splitlines()) == sorted(ids)

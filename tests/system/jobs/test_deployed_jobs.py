@@ -176,11 +176,11 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
         return word
 
     assert len(client.deploy(tick.options(cron="@daily"), dry_run=True).schedule.times_ms) == 5
-    assert client.deploy(tick.options(cron="* * * * * *", keep=3)).previous == ""
+    assert client.deploy(tick.options(cron="* * * * * *", overlap="allow")).previous == ""
     assert client.result(eventually(lambda: client.schedules.get("tick").runs)[0].id) == "tock"
     client.schedules.pause("tick")
     schedule = client.deploy(tick).schedule
-    assert (schedule.paused, schedule.cron, schedule.keep) == (True, "", 10)
+    assert (schedule.paused, schedule.cron, schedule.overlap) == (True, "", "skip")
     assert client.schedules.resume("tick").next_at_ms is None
     assert client.schedules.update("tick", cron="@daily").next_at_ms
     assert client.start("tick", large := "x" * 200_000).result() == large

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.system.metadata.conftest import CLUSTER
 from tests.system.metadata.test_projector import until
 from tests.unit.sched.support import Cluster
+from tiflow.meta.archive_file import Keep
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
@@ -25,7 +26,7 @@ from tiflow.meta.value_files import ValueFiles
 from tiflow.sched.state.commands import AnyCommand
 
 #: Each ended job is due at once, but the test decides when the leader looks for due jobs.
-AT_ONCE = Retention(0, 0, 1 << 30, lambda: True)
+AT_ONCE = Retention(0, Keep(0, 0), 1 << 30, lambda: True)
 
 
 class Master:

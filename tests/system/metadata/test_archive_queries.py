@@ -6,6 +6,7 @@ from contextlib import closing
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from tiflow.meta.archive_file import Keep
 from tiflow.meta import archive_file
 from tiflow.meta.archive_file import ArchiveFile, Extent, Page
 from tiflow.meta.job_records import JobRecord
@@ -19,7 +20,7 @@ FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
 SELECT n, 'job-' || n, iif(n = 5, 'failed', 'succeeded'), 'command', x'', '', '', 0,
-    0, 0, 1, 1, 0, 0, 1, 1, n, n, 1, x''
+    0, 0, 1, 1, 0, 0, 1, 1, n, 0, n, 1, x''
 FROM numbers
 """
 
@@ -44,16 +45,32 @@ def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
         append(archive, record(1, "failed"), record(2, "canceled"), record(3), record(4, "failed"), record(5))
 
         def expirable(ended_before_ms, size_bytes_max, kept=(), limit=9):
-            return [job.uid for job in archive.expirable(ended_before_ms, size_bytes_max, kept, limit)]
+            return [job.uid for job in archive.expirable(ended_before_ms, Keep(0, 0), size_bytes_max, kept, limit)]
 
         assert expirable(0, 500) == []
-        assert expirable(3, 500) == expirable(3, 300) == [1, 2]
+        assert expirable(3, 500) == expirable(3, 300) == [2, 1]
         assert expirable(0, 499) == [3]
         assert expirable(0, 200) == [3, 5, 1]
         assert expirable(2, 0) == [1, 3, 5, 2, 4]
         assert expirable(0, 400, kept={3}) == [5]
-        assert expirable(9, 0, limit=2) == [1, 2]
+        assert expirable(9, 0, limit=2) == [2, 1]
         assert append(archive, record(1), JobRecord(2, deleted=True), JobRecord(9, deleted=True)).size_bytes == 400
+
+
+def test_failed_jobs_stay_longer_and_the_keep_of_a_job_wins(tmp_path):
+    def with_keep(uid, state, until_ms):
+        one = record(uid, state)
+        return replace(one, job=replace(one.job, kept_until_ms=until_ms))
+
+    with closing(ArchiveFile(tmp_path)) as archive:
+        append(archive, record(1), record(2, "failed"), record(3, "canceled"))
+        append(archive, with_keep(4, "failed", 20), with_keep(5, "succeeded", 2_000))
+
+        def expired(now_ms):
+            return sorted(job.uid for job in archive.expirable(now_ms, Keep(100, 1_000), 500, (), 9))
+
+        assert [expired(now_ms) for now_ms in (19, 20, 102, 1_004)] == [[], [4], [1, 4], [1, 2, 3, 4]]
+        assert expired(2_000) == [1, 2, 3, 4, 5]
 
 
 def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
@@ -61,10 +78,10 @@ def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
         append(archive, record(1), record(2), record(3, prefix="quiet:"))
         append(archive, *(record(uid, "failed", "busy:") for uid in range(4, 10)))
 
-        assert [job.uid for job in archive.expirable(0, 500, (), 9)] == [4, 5, 6, 7]
-        assert [job.uid for job in archive.expirable(0, 500, range(4, 10), 9)] == []
+        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, (), 9)] == [4, 5, 6, 7]
+        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, range(4, 10), 9)] == []
         append(archive, *(JobRecord(uid, deleted=True) for uid in range(4, 10)))
-        assert [job.uid for job in archive.expirable(0, 200, (), 9)] == [1]
+        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 200, (), 9)] == [1]
 
 
 def test_changes_of_removed_jobs_are_dropped_and_a_master_that_needs_them_notices(tmp_path, monkeypatch):
@@ -110,8 +127,8 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert [job.uid for job in archive.history.ended("job-7")] == [7]
         assert archive.history.archived("job-7") is None
         assert archive.history.archived_revisions([7]) == {7: 7}
-        assert [job.uid for job in archive.expirable(3, JOBS, (), 9)] == [1, 2]
-        assert [job.uid for job in archive.expirable(0, JOBS - 2, (), 9)] == [1, 2]
+        assert [job.uid for job in archive.expirable(3, Keep(0, 0), JOBS, (), 9)] == [1, 2]
+        assert [job.uid for job in archive.expirable(0, Keep(0, 0), JOBS - 2, (), 9)] == [1, 2]
 
         assert 0 < len(instructions) < JOBS
 

@@ -139,7 +139,7 @@ def change_jobs(ask: Ask) -> None:
 def use_durable(ask: Ask) -> None:
     items = items_encode([{}])
     master = replace(NOWHERE, name="master", work=Python("a:b", durable=True), items=items)
-    ask(api.CreateSchedule("deployed", JobSpec("", (master,), open=True), "", "UTC", "skip", "skip", 1, token()[0]))
+    ask(api.CreateSchedule("deployed", JobSpec("", (master,), open=True), "", "UTC", "skip", "skip", token()[0]))
     ask(api.StartJob("deployed", "durable", items, *token()))
     ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
     assert ask(api.ListSteps("durable")).signals == {"go": 1}
@@ -172,10 +172,10 @@ def use_long_running_job(ask: Ask) -> None:
 
 
 def use_schedule(ask: Ask) -> None:
-    ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", 1, token()[0]))
+    ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
     run = ask(api.TriggerSchedule("s", *token())).id
     ask(api.ListSchedules())
-    ask(api.UpdateSchedule("s", token()[0], keep=2))
+    ask(api.UpdateSchedule("s", token()[0], overlap="allow"))
     for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
         ask(kind("s"))
     ask(api.CancelJob(run))

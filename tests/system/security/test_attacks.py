@@ -99,7 +99,7 @@ def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(targe
     large_id, rare_name, many_id = (f"{word}-{uuid4().hex}" for word in ("large", "rare", "many"))
     items = items_encode([array([], 10_000)] * 50)
     job = submit([group(Python("a:b"), items=items, count=50)], large_id)
-    rare = api.CreateSchedule(rare_name, submit([group()]).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", 1, "t")
+    rare = api.CreateSchedule(rare_name, submit([group()]).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", "t")
     for request in job, rare, submit([group(count=1_000_000)], many_id):
         assert target.ask(request) == "accepted"
 

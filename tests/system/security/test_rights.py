@@ -358,7 +358,7 @@ def is_refused(client: tiflow.Client) -> bool:
 
 def schedule(name: str, project: str) -> api.CreateSchedule:
     spec = JobSpec(name, (GROUP,), project=project)
-    return api.CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", 1, new_token()[:20], True, True)
+    return api.CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", new_token()[:20], True, True)
 
 
 def about(kind: Any, objects: dict[str, Any]) -> bytes:

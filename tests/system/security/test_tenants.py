@@ -208,7 +208,7 @@ def test_a_deleted_project_leaves_no_expired_job_in_the_metadata_database(tmp_pa
         with closing(sqlite3.connect(database)) as connection:
             return sorted(id for (id,) in connection.execute("SELECT id FROM jobs"))
 
-    config, mirror = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s"}}, tmp_path / "mirror"
+    config, mirror = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s", "keep-failed": "0s"}}, tmp_path / "mirror"
     with Cluster(masters=1, executors=0, metadata_url=f"sqlite:///{mirror}", master_config=config) as cluster:
         admin = cluster.client()
         for name in ("a", "a.b", "b"):

@@ -67,7 +67,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     large = client.run_python("builtins:bytes", [9_000], id="large")
     submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)
-    client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *", keep=1)
+    client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *")
     client.schedules.trigger("s")
     for job in client.list():
         client.wait(job.id, timeout_s=20)

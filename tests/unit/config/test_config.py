@@ -206,7 +206,6 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[worker]\npreload = ['a b']", {}, ['worker.preload = "a b"', "must be the name of a module"]),
         ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "0 (unlimited)"]),
         ("[worker]\ngrowth-max = '1GB'", {}, ['worker.growth-max = "1GB"', "is not a size"]),
-        ("[retention]\nlogs-age = '7w'", {}, ['retention.logs-age = "7w"', "is not a duration"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
         ("[env]\n'A=B' = 'c'", {}, ['env: "A=B"', "cannot be an environment variable"]),

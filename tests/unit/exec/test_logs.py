@@ -104,9 +104,9 @@ def test_expired_logs_are_removed_and_then_the_oldest_until_the_rest_fits(tmp_pa
         for one in (path, path.parent, path.parent.parent):
             os.utime(one, (time.time() - age_s, time.time() - age_s))
 
-    old, _ = logs.prune(str(tmp_path), time.time() - 450, 1 << 30, running={5})
-    large, left = logs.prune(str(tmp_path), time.time() - 450, 260_000, running={5})
+    old, _ = logs.prune(str(tmp_path), 1 << 30, running={5})
+    large, left = logs.prune(str(tmp_path), 260_000, running={5})
 
     assert 0 < left <= 260_000
-    assert (old, large) == ([1], [2, 3])
+    assert (old, large) == ([], [1, 2, 3])
     assert logs.job_uids(str(tmp_path / "logs")) == [4, 5]

@@ -355,7 +355,7 @@ class Recorder:
         self.register(0, boot=1)
         work = Command(("true",))
         spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
-        put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", 1, now_ms, paused=True)
+        put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", now_ms, paused=True)
         items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
         trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",))
         self.propose(put, trigger, PauseSchedule("rare", False, now_ms))
@@ -417,7 +417,7 @@ class Recorder:
         overlap = "replace" if name == "tock" else "skip"
         spec = JobSpec("", (GroupSpec("g", Command(("true",)), 3),), project="team")
         next_ms = self.now_ms + 5_000
-        return PutSchedule(name, spec, "*/5 * * * * *", "UTC", f"token-{name}", overlap, "run-once", 2, next_ms)
+        return PutSchedule(name, spec, "*/5 * * * * *", "UTC", f"token-{name}", overlap, "run-once", next_ms)
 
     def fire(self, step: int) -> None:
         for at_ms, name in tuple(self.machine.state.fires):

@@ -49,7 +49,7 @@ class Stage:
         all_groups = tuple(GroupSpec(f"g{n}", work, 0, items_file=file, retry=RETRY) for n in range(groups))
         spec, now_ms = JobSpec("", all_groups, project=project), self.proposer.wall_ms()
         for name in (f"{project}{n}" for n in range(schedules)):
-            await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", 1, now_ms))
+            await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", now_ms))
 
     async def fire(self) -> dict[str, str]:
         """Fire all schedules, and return their outcomes."""

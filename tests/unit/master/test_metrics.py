@@ -102,7 +102,7 @@ def test_each_event_counts_once():
 
 def test_runs_of_schedules_count_by_result():
     cluster = Counted()
-    put = PutSchedule("s", JobSpec("s", (GROUP,)), "* * * * *", "UTC", "t", "skip", "skip", 1, cluster.now_ms)
+    put = PutSchedule("s", JobSpec("s", (GROUP,)), "* * * * *", "UTC", "t", "skip", "skip", cluster.now_ms)
     uid = cluster.apply(put).uid
     for job_id in ("first", "second", ""):
         fire = FireSchedule("s", uid, cluster.now_ms, cluster.now_ms, job_id, cluster.now_ms + 60_000)

@@ -28,7 +28,7 @@ def cluster() -> Cluster:
 
 def put(cluster: Cluster, name: str = "s", cron: str = "*/5 * * * *", **fields: Any) -> None:
     next_ms = next_fire_ms(cron, "UTC", cluster.now_ms)
-    defaults = {"overlap": "allow", "missed": "skip", "keep": 100, "next_at_ms": next_ms}
+    defaults = {"overlap": "allow", "missed": "skip", "next_at_ms": next_ms}
     cluster.apply(PutSchedule(name, SPEC, cron, "UTC", f"token {name}", **{**defaults, **fields}))
 
 
@@ -94,7 +94,7 @@ def test_a_schedule_without_further_run_times_fires_its_last_one(cluster):
     """A time zone that this master does not know must not block the other schedules, either."""
     put(cluster)
     schedule = cluster.state.schedules["s"]
-    strange = PutSchedule("t", SPEC, "* * * * *", "Europe/Atlantis", "t", "skip", "skip", 1, NOON_MS + 1)
+    strange = PutSchedule("t", SPEC, "* * * * *", "Europe/Atlantis", "t", "skip", "skip", NOON_MS + 1)
     cluster.apply(strange)
     cluster.now_ms = schedule.next_at_ms
 
@@ -161,7 +161,7 @@ def test_after_any_wrong_clocks_each_coming_time_runs_and_none_runs_twice(wrong_
     for minute, minutes in enumerate([*wrong_by, *[0] * 50]):
         cluster.now_ms = NOON_MS + (minute + minutes) * 60_000 + 1_000
         if not minute:
-            put(cluster, cron="* * * * *", missed=missed, overlap="replace", keep=1)
+            put(cluster, cron="* * * * *", missed=missed, overlap="replace")
         if (command := rewind(cluster.state.schedules["s"], cluster.now_ms)) is not None:
             cluster.apply(command)
         started += fire_due(cluster)

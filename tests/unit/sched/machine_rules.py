@@ -309,7 +309,6 @@ class Rules(Base):
         name=st.sampled_from("st"),
         specs=graphs(),
         overlap=st.sampled_from(("skip", "allow", "replace")),
-        keep=st.integers(1, 2),
         in_ms=st.sampled_from([1, 900]),
         paused=st.sampled_from([False, False, False, True]),
         project=projects,
@@ -320,7 +319,6 @@ class Rules(Base):
         name: str,
         specs: tuple[GroupSpec, ...],
         overlap: str,
-        keep: int,
         in_ms: int,
         paused: bool,
         project: str,
@@ -336,7 +334,6 @@ class Rules(Base):
             f"token-{self.tokens}",
             overlap,
             "skip",
-            keep,
             self.now_ms + in_ms,
             paused,
         )

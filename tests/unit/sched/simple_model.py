@@ -349,9 +349,6 @@ class ReferenceModel:
             self._cancel(job)
 
     def _add_run(self, schedule: ModelSchedule, job: Job) -> None:
-        ended = [uid for uid in schedule.runs if uid in self.jobs and not self.jobs[uid].alive]
-        for uid in ended[: max(0, len(ended) - schedule.command.keep)]:
-            del self.jobs[uid]
         schedule.runs.append(job.uid)
 
     def _add(self, command: AddGroup, reply: Reply) -> None:

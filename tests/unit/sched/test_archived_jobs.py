@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from tests.unit.golden.test_sched_log import HERE
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_prune import finished, prune_all
+from tiflow.sched.apply.prune import prunable
 from tiflow.base.ids import submission_token
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.archive.rows import pack_archive
@@ -111,9 +112,10 @@ def test_a_job_does_not_return_in_part_or_after_its_deletion():
     assert (cluster.state.job_counts(), changes) == ({}, [(job.uid, True)])
 
 
-def test_a_schedule_shows_and_deletes_its_archived_runs():
+def test_a_schedule_shows_its_newest_archived_runs():
     cluster = current_cluster()
-    cluster.apply(commands.PutSchedule("s", JobSpec("", GROUPS), "* * * * *", "UTC", "t", "skip", "skip", 2, 1))
+    cluster.limit(schedule_ended_runs=2)
+    cluster.apply(commands.PutSchedule("s", JobSpec("", GROUPS), "* * * * *", "UTC", "t", "skip", "skip", 1))
     for id in "abcde":
         run = cluster.apply(commands.TriggerSchedule("s", id, id, cluster.now_ms))
         cluster.apply(commands.CancelJob(id))
@@ -123,7 +125,21 @@ def test_a_schedule_shows_and_deletes_its_archived_runs():
 
     state = cluster.state
     assert [run.id for run in schedule_info(state, state.schedules["s"]).runs] == ["d", "c"]
-    assert (state.job_counts(), list(state.archived_jobs.uids)) == ({"canceled": 2}, ["c", "d"])
+    assert (state.job_counts(), list(state.archived_jobs.uids)) == ({"canceled": 4}, ["a", "b", "c", "d"])
+    assert len(state.schedules["s"].archived_runs) == 2
+
+
+def test_a_job_with_a_short_keep_does_not_wait_behind_older_jobs():
+    cluster = current_cluster()
+    uids = []
+    for spec in (JobSpec("usual", GROUPS), JobSpec("short", GROUPS, keep_ms=1_000)):
+        uids.append(cluster.apply(commands.SubmitJob(spec, spec.id, cluster.now_ms)).uid)
+        cluster.apply(commands.CancelJob(spec.id))
+    ended_at_ms = cluster.state.jobs["short"].ended_at_ms
+
+    assert prunable(cluster.state, 0, ended_at_ms + 999, retention_ms=300_000) is None
+    due = prunable(cluster.state, 0, ended_at_ms + 1_000, retention_ms=300_000)
+    assert [uid for uid, _ in due.jobs] == uids[1:]
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.none() | st.integers(0, 99)), max_size=20))
@@ -177,16 +193,3 @@ def test_an_expiry_frees_the_id_and_counts_once_even_if_the_job_is_deleted_later
     assert cluster.apply(commands.SubmitJob(JobSpec("a", GROUPS), "other", cluster.now_ms)).uid > jobs[0].uid
 
 
-def test_a_schedule_deletes_a_run_that_has_expired():
-    """Otherwise the metadata database would keep more runs than the schedule's `keep`."""
-    cluster = current_cluster()
-    cluster.apply(commands.PutSchedule("s", JobSpec("", GROUPS), "* * * * *", "UTC", "t", "skip", "skip", 1, 1))
-    uids = []
-    for id in "abc":
-        uids.append(cluster.apply(commands.TriggerSchedule("s", id, id, cluster.now_ms)).uid)
-        cluster.apply(commands.CancelJob(id))
-        if id == "a":
-            prune_all(cluster)
-            cluster.apply(commands.ExpireArchived(0, cluster.state.schedules["s"].archived_runs))
-
-    assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"canceled": 2}, uids[:1])

@@ -89,7 +89,7 @@ def test_each_retry_is_reported_but_not_a_result_that_is_computed_again(cluster)
 
 
 def test_a_schedule_that_cannot_start_its_job_has_one_active_report(cluster):
-    uid = cluster.apply(PutSchedule("s", SPEC, "* * * * *", "UTC", "token", "skip", "skip", 1, 1)).uid
+    uid = cluster.apply(PutSchedule("s", SPEC, "* * * * *", "UTC", "token", "skip", "skip", 1)).uid
 
     def fire(at_ms: int) -> int:
         cluster.apply(FireSchedule("s", uid, at_ms, at_ms, f"s-{at_ms}", at_ms + 1, failure="no file"))

@@ -205,7 +205,7 @@ def apply_commands_of_callers(cluster: Cluster) -> None:
     cluster.apply(CancelJob("j", by="x" * 1_000))
     cluster.event(placement, "canceled")
     schedule = cluster.apply(
-        PutSchedule("nightly", SPEC, "* * * * *", "UTC", "s", "replace", "skip", 9, next_at_ms=now_ms)
+        PutSchedule("nightly", SPEC, "* * * * *", "UTC", "s", "replace", "skip", next_at_ms=now_ms)
     )
     cluster.apply(TriggerSchedule("nightly", "by-hand", "t2", now_ms, by="ada"))
     cluster.apply(FireSchedule("nightly", schedule.uid, now_ms, now_ms, "periodic", 0))

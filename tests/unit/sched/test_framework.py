@@ -478,7 +478,7 @@ def test_a_drain_stops_members_at_once_and_other_tasks_at_its_deadline(cluster):
 
 def test_a_schedule_starts_framework_jobs(cluster):
     at_ms = cluster.now_ms + 10
-    put = PutSchedule("s", replace(spec_of(), id=""), "* * * * *", "UTC", "t", "skip", "skip", 1, at_ms)
+    put = PutSchedule("s", replace(spec_of(), id=""), "* * * * *", "UTC", "t", "skip", "skip", at_ms)
     schedule = cluster.apply(put)
     cluster.now_ms = at_ms
 

@@ -29,7 +29,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 GROUP = GroupSpec("g", Command(("true",)), retry=RetryPolicy(1))
 ALARM = JobSpec("", (GROUP,))
 SPEC = JobSpec("j", (GROUP,), on_failure=ALARM, on_success=ALARM)
-PUT = PutSchedule("tick", SPEC, "* * * * *", "UTC", "first", "allow", "run-once", 5, START_MS, replaces=True)
+PUT = PutSchedule("tick", SPEC, "* * * * *", "UTC", "first", "allow", "run-once", START_MS, replaces=True)
 
 
 def founded(origin: str = "origin") -> Cluster:

@@ -45,7 +45,7 @@ QUOTA = 256 * KIB
 DATA = bytes(20 * KIB)
 GROUP = GroupSpec("g", Command(("true", "x" * len(DATA))))
 MASTER = GroupSpec(MASTER_GROUP, Python("m:f", durable=True), items=(msgpack.encode([{}]),), retry=DURABLE_RETRY)
-TICK = PutSchedule("tick", JobSpec("", (GROUP,), project="a"), "* * * * *", "UTC", "t", "skip", "skip", 1, 2_000_000)
+TICK = PutSchedule("tick", JobSpec("", (GROUP,), project="a"), "* * * * *", "UTC", "t", "skip", "skip", 2_000_000)
 
 
 @pytest.fixture

@@ -142,7 +142,7 @@ def test_an_executor_starts_before_a_schedule_must_list_its_items():
     cluster = Cluster()
     spec = JobSpec("", (GroupSpec("g", Command(("true",)), count=0, items_glob="/in/*", retry=POLICY),))
     due_ms = cluster.now_ms + ITEMS_LEAD_MS + 1
-    cluster.apply(PutSchedule("nightly", spec, "0 3 * * *", "UTC", "token", "skip", "skip", 1, due_ms))
+    cluster.apply(PutSchedule("nightly", spec, "0 3 * * *", "UTC", "token", "skip", "skip", due_ms))
     assert wanted(cluster) == {}
 
     cluster.now_ms += 2

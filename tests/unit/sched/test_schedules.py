@@ -42,7 +42,6 @@ def put(cluster: Cluster, name: str = "s", **fields: Any) -> Schedule:
         "token": f"token of {name}",
         "overlap": "skip",
         "missed": "skip",
-        "keep": 2,
         "next_at_ms": cluster.now_ms + MINUTE_MS,
     }
     return cluster.apply(PutSchedule(name, **{**defaults, **fields}))
@@ -153,18 +152,18 @@ def test_a_rejected_run_is_noted_and_the_schedule_continues(cluster):
     assert fire(cluster) is not None
 
 
-def test_the_oldest_ended_runs_are_deleted(cluster):
-    put(cluster, keep=2)
+def test_a_schedule_lists_its_newest_runs_and_deletes_none(cluster):
+    cluster.limit(schedule_ended_runs=2)
+    put(cluster)
     runs = []
     for _ in range(5):
-        job = fire(cluster)
-        finish(cluster, job)
-        runs.append(job.id)
+        runs.append(fire(cluster))
+        finish(cluster, runs[-1])
 
-    fire(cluster)
+    runs.append(fire(cluster))
 
-    assert list(cluster.state.jobs)[:-1] == runs[-2:]
-    assert len(cluster.state.schedules["s"].runs) == 3
+    assert list(cluster.state.jobs) == [job.id for job in runs]
+    assert cluster.state.schedules["s"].runs == tuple(job.uid for job in runs[-3:])
 
 
 def test_the_number_of_active_runs_is_limited(cluster, monkeypatch):
@@ -255,8 +254,6 @@ def test_schedules_survive_a_restart(cluster):
         ({"timezone": "x" * 200}, "timezone: must have 1 to 128 characters, got 200"),
         ({"overlap": "queue"}, 'overlap = "queue": must be one of skip, allow, replace'),
         ({"missed": "all"}, 'missed = "all": must be one of skip, run-once'),
-        ({"keep": 0}, "keep = 0: must be between 1 and 100"),
-        ({"keep": 101}, "keep = 101: must be between 1 and 100"),
         ({"next_at_ms": 0}, "next_at_ms = 0: must be between 1 and"),
         ({"token": ""}, "token: must have 1 to 128 characters, got 0"),
         ({"spec": JobSpec("", ())}, "groups: a job needs at least one group"),
@@ -272,26 +269,6 @@ def test_an_invalid_schedule_is_rejected_with_the_field_the_value_and_the_limits
 
     assert message in str(caught.value)
     assert not cluster.state.schedules
-
-
-def test_old_runs_are_deleted_only_if_the_database_has_the_notes_of_earlier_deletions(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-):
-    """Otherwise the oldest note would be dropped, and its job would remain in the database forever."""
-    cluster.limit(deleted_max=1)
-    put(cluster, keep=1)
-    for _ in range(4):
-        run = fire(cluster)
-        assert run is not None
-        finish(cluster, run)
-    assert (len(cluster.state.deleted), len(cluster.state.jobs)) == (1, 3)
-
-    for jobs in (3, 3, 3):
-        cluster.apply(PruneJobs(cluster.state.revision))
-        run = fire(cluster)
-        assert run is not None
-        assert len(cluster.state.jobs) == jobs
-        finish(cluster, run)
 
 
 def test_a_repeated_trigger_of_a_pruned_run_does_not_start_it_again(cluster: Cluster):

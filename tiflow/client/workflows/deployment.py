@@ -25,7 +25,7 @@ from tiflow.views.job_filter import STATES
 from tiflow.views.records import ENDED, Deployment, ScheduleInfo
 
 #: a deployment replaces all settings, so one that was removed from the code gets its default again
-_DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "missed": "skip", "keep": 10}
+_DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "missed": "skip"}
 
 
 def deploy(client: Client, function: object, project: str, dry_run: bool) -> Deployment:

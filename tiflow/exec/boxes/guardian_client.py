@@ -122,6 +122,7 @@ class GuardianClient:
     async def run_helper(self, box: Box, call: protocol.HelperCall) -> list[str]:
         """Run `helpers.run` in a new process, which is killed if this method is canceled. Raises InvalidArgument,
         OSError."""
+        await self.wait_for_lease()
         token = f"h{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
             unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`

@@ -106,9 +106,7 @@ class DiskMonitor:
             self._on_change(problem)
 
     async def _prune(self) -> None:
-        older_than_s, bytes_max = time.time() - self._retention.logs_age.seconds, self._retention.logs_size.bytes
-        removed, self.logs_bytes = await asyncio.to_thread(
-            logs.prune, self._data_dir, older_than_s, bytes_max, set(self._running())
-        )
+        bytes_max = self._retention.logs_size.bytes
+        removed, self.logs_bytes = await asyncio.to_thread(logs.prune, self._data_dir, bytes_max, set(self._running()))
         if removed:
             log.info("logs_pruned", jobs=len(removed))

@@ -259,17 +259,16 @@ class LogReader:
         return list(_STAMP.iter_unpack(data[: len(data) // _STAMP.size * _STAMP.size]))
 
 
-def prune(data_dir: str, older_than_s: float, bytes_max: int, running: Collection[int]) -> tuple[list[int], int]:
-    """Remove the logs of jobs that were last written before `older_than_s` (Unix time), then the oldest until the
-    total size is at most `bytes_max`, except those of `running` jobs. Return the uids of the removed jobs, and the
-    size of the other logs."""
+def prune(data_dir: str, bytes_max: int, running: Collection[int]) -> tuple[list[int], int]:
+    """Remove the oldest logs until the total size is at most `bytes_max`, but keep the logs of `running` jobs. Return
+    the uids of the jobs whose logs were removed, and the size of the remaining logs."""
     jobs = []
     for name in job_uids(f"{data_dir}/logs"):
         size, newest_s = _disk_usage(f"{data_dir}/logs/{name}")
         jobs.append((newest_s, size, name))
     total, removed = sum(size for _, size, _ in jobs), []
-    for newest_s, size, uid in sorted(jobs):
-        if uid not in running and (newest_s < older_than_s or total > bytes_max):
+    for _, size, uid in sorted(jobs):
+        if uid not in running and total > bytes_max:
             remove_tree(f"{data_dir}/logs/{uid}")
             total -= size
             removed.append(uid)

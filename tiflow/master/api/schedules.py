@@ -51,7 +51,6 @@ class ScheduleService:
             request.token,
             request.overlap,
             request.missed,
-            request.keep,
             next_fire_ms(cron, request.timezone, self._proposer.wall_ms()) if cron else 0,
             request.paused,
             replaces=request.replaces,

@@ -24,7 +24,7 @@ from tiflow.master.archive.takeover import Takeover
 from tiflow.master.archive.values import Values
 from tiflow.master.blobs import for_backup
 from tiflow.master.context import Context
-from tiflow.meta.archive_file import ArchiveFile
+from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
 from tiflow.raft import backup
@@ -62,7 +62,7 @@ class StorageService:
         self._engine = open_engine(config.metadata.url) if config.metadata.url else None  # it does not connect yet
         self._retention = Retention(
             config.metadata.retention.ms,
-            config.archive.keep.ms,
+            Keep(config.archive.keep.ms, config.archive.keep_failed.ms),
             config.archive.size_max.bytes,
             replica.clocks.is_trusted,
         )

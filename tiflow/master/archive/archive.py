@@ -16,7 +16,7 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.rows import event_rows
 from tiflow.master.replica.proposer import Proposer
-from tiflow.meta.archive_file import ArchiveFile
+from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.queries import History
 from tiflow.sched.apply.checkpoints import has_inherited
 from tiflow.sched.apply.machine import HANDLERS, Machine
@@ -50,7 +50,7 @@ class Retention(Struct, frozen=True):
     """How long the masters keep ended jobs."""
 
     in_state_ms: Millis
-    in_archive_ms: Millis  #: from the end of the job
+    in_archive: Keep
     archive_bytes_max: int
     trusts_clock: Callable[[], bool]  #: no job expires by a clock that the other masters contradict
 
@@ -104,7 +104,8 @@ class Archive:
     def has_lost_jobs(self) -> bool:
         """Whether the archive lacks jobs that have not expired yet. A backup may have them, so their data stays."""
         lost_at_ms = self._copy.lost_at_ms
-        return bool(lost_at_ms) and self._proposer.wall_ms() < lost_at_ms + self._retention.in_archive_ms
+        keep = self._retention.in_archive
+        return bool(lost_at_ms) and self._proposer.wall_ms() < lost_at_ms + max(keep.succeeded_ms, keep.failed_ms)
 
     @property
     def mirror_of_expired(self) -> Mirror | None:
@@ -340,7 +341,8 @@ class Archive:
             return 0
         query = partial(
             ArchiveFile.expirable,
-            ended_before_ms=self._proposer.wall_ms() - retention.in_archive_ms,
+            now_ms=self._proposer.wall_ms(),
+            keep=retention.in_archive,
             size_bytes_max=retention.archive_bytes_max,
             kept=self._needed(),
             limit=EXPIRE_MAX,
@@ -389,6 +391,6 @@ def _check_accepted(archived: State, command: AnyCommand) -> None:
 
 def has_expired(job_id: str, consequence: str) -> FailedPrecondition:
     return FailedPrecondition(
-        f"job {job_id} has expired on the masters ([archive] in their settings), and the metadata database has no "
+        f"job {job_id} has expired on the masters (see the option `keep`), and the metadata database has no "
         f"results or steps, so {consequence}"
     )

@@ -77,6 +77,7 @@ def job_row(job: Job, groups: tuple[Group, ...]) -> JobRow:
         submitted_at_ms=job.submitted_at_ms,
         started_at_ms=job.started_at_ms,
         ended_at_ms=job.ended_at_ms,
+        kept_until_ms=job.kept_until_ms,
         mod_revision=job.mod_revision,
         info=pack_info(job, groups) if job.ended_at_ms else None,
     )

@@ -26,7 +26,6 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         timezone=schedule.timezone,
         overlap=schedule.overlap,
         missed=schedule.missed,
-        keep=schedule.keep,
         paused=schedule.paused,
         next_at_ms=None if schedule.paused else schedule.next_at_ms or None,
         last_at_ms=schedule.last_at_ms or None,
@@ -69,7 +68,7 @@ def updated(schedule: Schedule, request: UpdateSchedule) -> CreateSchedule:
     spec = replace(spec, on_failure=spec.on_failure or old.on_failure, on_success=spec.on_success or old.on_success)
     settings = {
         key: getattr(schedule if getattr(request, key) is None else request, key)
-        for key in ("cron", "timezone", "overlap", "missed", "keep")
+        for key in ("cron", "timezone", "overlap", "missed")
     }
     return CreateSchedule(
         schedule.name,

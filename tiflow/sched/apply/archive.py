@@ -32,8 +32,7 @@ def expire_archived(draft: Draft, command: ExpireArchived) -> int:
         return 0
     draft.expired = tuple(job for job in command.jobs if _is_archived(state, job.uid))
     for job in draft.expired:
-        # a schedule still lists the run, so that it can later delete the run from the metadata database
-        set_archived_run(draft, job.uid, replace(job, expired=True))
+        set_archived_run(draft, job.uid, None)
         _drop_checkpoints(draft, job.uid)
         draft.archived.append(ArchiveChange(job.uid, deleted=True))
     return len(draft.expired)

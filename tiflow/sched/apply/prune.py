@@ -50,11 +50,11 @@ def prunable(
     excess = max(len(state.jobs) - JOBS_KEPT_MAX, len(state.finished) - ended_kept)
     for uid in state.finished:
         job = state.jobs[state.job_ids[uid]]
-        kept = wall_ms - job.ended_at_ms < retention_ms and len(jobs) >= excess
-        if kept and job.ended_at_ms > wall_ms:  # by a clock that was ahead; it must not hold up later jobs
-            continue
-        if kept or work >= PRUNE_MAX:
+        if work >= PRUNE_MAX:
             break
+        is_due = wall_ms - job.ended_at_ms >= retention_ms or 0 < job.kept_until_ms <= wall_ms
+        if not is_due and len(jobs) >= excess:
+            continue  # a later job may have a short `keep`, or this job has ended by a clock that was ahead
         if uid not in pinned:
             jobs.append((uid, job.mod_revision))
             work += 1 + job.result_rows // ROWS_PER_JOB + len(state.group_names.get(uid, ())) // GROUPS_PER_JOB

@@ -57,7 +57,6 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         command.token,
         command.overlap,
         command.missed,
-        command.keep,
         command.next_at_ms,
         created_at_ms=state.wall_ms,
         paused=command.paused,
@@ -163,7 +162,7 @@ def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Mil
 
 
 def runs_of(state: Tables, schedule: Schedule) -> list[Job | ArchivedJob]:
-    """Return the runs that a schedule keeps, oldest first."""
+    """Return the runs that a schedule lists, oldest first."""
     archived = {run.uid: run for run in schedule.archived_runs}
     return [run for uid in schedule.runs if (run := state.job_of(uid) or archived.get(uid)) is not None]
 
@@ -233,16 +232,13 @@ def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> 
 
 
 def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
-    """Return the schedule with the new run, and delete its oldest ended runs. If there is no room for more notes of
-    deletions, because the metadata database has not stored the last ones, a later run deletes them."""
-    state = draft.state
-    runs = runs_of(state, schedule)
-    ended = [run for run in runs if run.ended_at_ms]
-    gone = ended[: max(0, len(ended) - schedule.keep)][: max(0, state.limits.deleted_max - len(state.deleted))]
-    draft.deleted_jobs += [run for run in gone if isinstance(run, Job)]
-    draft.deleted_archived += tuple(run for run in gone if isinstance(run, ArchivedJob))
-    kept = [run.uid for run in runs if run not in gone]
-    return replace(schedule, runs=(*kept, job.uid))
+    """Return the schedule with the new run. It forgets its oldest ended runs, which stay like any other job."""
+    runs = runs_of(draft.state, schedule)
+    ended = [run.uid for run in runs if run.ended_at_ms]
+    forgotten = set(ended[: -draft.state.limits.schedule_ended_runs])
+    listed = [run.uid for run in runs if run.uid not in forgotten]
+    archived = tuple(run for run in schedule.archived_runs if run.uid not in forgotten)
+    return replace(schedule, runs=(*listed, job.uid), archived_runs=archived)
 
 
 def _find(state: Tables, name: str) -> Schedule:

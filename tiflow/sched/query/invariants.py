@@ -178,7 +178,7 @@ def _check_executor(state: State, executor: Executor) -> None:
 def _check_schedule(state: State, schedule: Schedule) -> None:
     assert schedule.uid <= schedule.mod_revision <= state.revision, schedule
     assert list(schedule.runs) == sorted(set(schedule.runs)), schedule
-    runs_max = state.limits.schedule_runs_max + schedule.keep  # including ended runs that were retried
+    runs_max = state.limits.schedule_runs_max + state.limits.schedule_ended_runs  # including ended runs that were retried
     assert len(active_runs(state, schedule)) <= runs_max, schedule
 
 

@@ -14,7 +14,6 @@ from tiflow.sched.state.model import (
     ADDRESS_CHARS_MAX,
     LABELS_MAX,
     QUOTA_MAX,
-    SCHEDULE_KEEP_MAX,
     SCHEDULE_NAME_CHARS_MAX,
     SLOTS_MAX,
     WEIGHT_MAX,
@@ -262,7 +261,6 @@ class PutSchedule(Record, frozen=True, tag=15):
     token: Token
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))]
     missed: Annotated[str, OneOf(("skip", "run-once"))]
-    keep: Annotated[int, Between(1, SCHEDULE_KEEP_MAX)]
     next_at_ms: Annotated[Millis, Between(0, 1 << 53)]
     paused: bool = False
     spec_bytes: int = 0

@@ -25,6 +25,7 @@ class ClusterLimits(Record, frozen=True):
     projects_max: int = 1_000
     schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: active runs per schedule
+    schedule_ended_runs: int = 10  #: ended runs that a schedule lists; at least 1
 
     pool_groups_max: int = 1_000  #: groups of an open job at the same time, without dropped ones
     pool_tasks_max: int = 10_000_000  #: tasks in these groups

@@ -1,6 +1,6 @@
 // Requests, and answers that stay current.
 import { computed, signal, useLayoutEffect, useMemo, useRef } from "./vendor/preact.js";
-import { cursor, isLive, isVisible, listen, refusal } from "./live.js";
+import { cursor, isLive, isVisible, listen, parse, refusal } from "./live.js";
 import { setClock } from "./format.js";
 import { SESSION, withQuery, withSession } from "./route.js";
 
@@ -19,7 +19,7 @@ export const urlOf = (path) => withQuery(`api/v1/${path}`, { consistency: "avail
 export async function request(url, options = {}) {
   const limit = { signal: AbortSignal.timeout(TIMEOUT_MS) };
   const response = await fetch(withSession(url), { ...limit, ...options }).catch(() => null);
-  if (response?.ok) return response;
+  if (response?.ok) return Object.assign(response, { json: async () => parse(await response.text()) });
   const body = await response?.json().catch(() => null);
   const message = body?.message?.replace(/[;.] GET \/api.*/, "").replaceAll("`", ""); // without advice for programs
   const silence = `the master does not answer${options.method ? "; it may have made the change" : ""}`;

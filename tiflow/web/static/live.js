@@ -9,6 +9,16 @@ const RETRY_MS = 500;
 const TOPICS_MAX = 32;
 const NAME = `tiflow ${new URL(".", location.href).pathname}`;
 
+const ENGINE_STATES = { Created: "waiting", Finished: "succeeded" };
+
+/** Parse an answer. The API describes a FakeJob in the words of the TiDB tiflow engine; pages use ours. */
+export const parse = (text) =>
+  JSON.parse(text, (_, value) =>
+    value?.type === "FakeJob" && value.state
+      ? { ...value, state: ENGINE_STATES[value.state] ?? value.state.toLowerCase() }
+      : value,
+  );
+
 /** Why a master has refused the browser; empty if none has. */
 export const refusal = signal("");
 export const showsLogin = computed(() => Boolean(refusal.value) || route.value.page === "login");
@@ -115,7 +125,7 @@ async function gunzip(base64) {
 }
 
 async function decode(type, data) {
-  const body = JSON.parse(data);
+  const body = parse(data);
   if (type === "changes") {
     for (const { grid } of body) if (grid) grid.cells = await gunzip(grid.cells);
   }

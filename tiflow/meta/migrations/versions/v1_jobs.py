@@ -45,6 +45,7 @@ def upgrade(op: Operations) -> None:
         _column("submitted_at_ms", sa.BigInteger()),
         _column("started_at_ms", sa.BigInteger()),
         _column("ended_at_ms", sa.BigInteger()),
+        _column("kept_until_ms", sa.BigInteger()),
         _column("mod_revision", sa.BigInteger()),
         _column("archived_bytes", sa.BigInteger()),
         sa.Column("info", BYTES, nullable=True),
