@@ -270,7 +270,9 @@ def _overdue(connection: sa.Connection, now_ms: Millis, keep: Keep, kept: Contai
         keep_ms = keep.failed_ms
         if state == JobState.SUCCEEDED:
             keep_ms = keep.succeeded_ms
-        conditions.append((JOBS.c.kept_until_ms == 0) & (JOBS.c.state == state) & (JOBS.c.ended_at_ms < now_ms - keep_ms))
+        conditions.append(
+            (JOBS.c.kept_until_ms == 0) & (JOBS.c.state == state) & (JOBS.c.ended_at_ms < now_ms - keep_ms)
+        )
     order = JOBS.c.kept_until_ms, JOBS.c.state, JOBS.c.ended_at_ms
     with closing(_in_order(connection, kept, order, *conditions)) as rows:
         return list(islice(rows, limit))

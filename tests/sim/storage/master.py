@@ -3,7 +3,6 @@
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
-from tiflow.meta.archive_file import Keep
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
@@ -11,6 +10,7 @@ from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
+from tiflow.meta.archive_file import Keep
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.snapshot import HEAD, MAGIC
 from tiflow.sched.apply.machine import Machine

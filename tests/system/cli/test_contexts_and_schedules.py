@@ -64,7 +64,12 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
 
     assert run("update research:s --overlap skip --dry-run")["overlap"] == "skip"
     changed = run("update research:s --timezone Asia/Tokyo")
-    assert [changed[key] for key in ("cron", "timezone", "overlap", "paused")] == ["0 0 1 1 *", "Asia/Tokyo", "allow", True]
+    assert [changed[key] for key in ("cron", "timezone", "overlap", "paused")] == [
+        "0 0 1 1 *",
+        "Asia/Tokyo",
+        "allow",
+        True,
+    ]
     (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
     run("update research:s --file new.toml")
     second = client.schedules.trigger("research:s")

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from tests.system.metadata.conftest import CLUSTER
 from tests.system.metadata.test_projector import until
 from tests.unit.sched.support import Cluster
-from tiflow.meta.archive_file import Keep
 from tiflow.daemon.tasks import Scope
 from tiflow.master.archive.archive import Archive, Retention
 from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
@@ -20,7 +19,7 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.values import Values
-from tiflow.meta.archive_file import ArchiveFile
+from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
 from tiflow.sched.state.commands import AnyCommand

@@ -6,9 +6,8 @@ from contextlib import closing
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from tiflow.meta.archive_file import Keep
 from tiflow.meta import archive_file
-from tiflow.meta.archive_file import ArchiveFile, Extent, Page
+from tiflow.meta.archive_file import ArchiveFile, Extent, Keep, Page
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import EventRow, JobRow
 from tiflow.sched.query.blobs import Use

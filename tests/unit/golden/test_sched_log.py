@@ -322,8 +322,17 @@ class Recorder:
         call = Call((b"f",), main=b"m", initializer=b"i")
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
-            GroupSpec("python", python, 4, retry=RetryPolicy(final_errors=("ValueError",)), outputs=("*.txt",)),
-            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
+            GroupSpec(
+                "python",
+                python,
+                4,
+                retry=RetryPolicy(retry_on=("ValueError",)),
+                outputs=("*.txt",),
+                setup="m:g",
+                keep_warm_ms=1,
+                isolated=True,
+            ),
+            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d", concurrency=9),
         )
         return JobSpec(id, groups)
 
@@ -391,9 +400,10 @@ class Recorder:
             GroupSpec("map", Python("m:f", ("/p",)), 300, items, selectors, retry),
             GroupSpec(
                 "reduce",
-                Command(("sh", "-c", "{index}"), {"A": "b"}, "/"),
+                Command(("sh", "-c", "{index}"), "/"),
                 5,
-                retry=replace(retry, final_exit_codes=(7,)) if limited else retry,
+                env={"A": "b"},
+                retry=replace(retry, retry_on=(7,)) if limited else retry,
                 timeout_ms=9,
                 resources={"cpu": 50, "gpu": 1} if limited else {},
                 placement=PlacementPolicy("binpack", "gpu", 3) if number % 4 == 1 else PlacementPolicy(),
@@ -583,7 +593,7 @@ class Recorder:
         packaged = (
             GroupSpec(f"g{at}", group.work, 2, attachments=used, packages=one) for at, one in enumerate(kinds)
         )
-        self.propose(SubmitJob(JobSpec("packaged", tuple(packaged)), "packaged", self.machine.state.now_ms))
+        self.propose(SubmitJob(JobSpec("packaged", tuple(packaged), keep_ms=2_000), "packaged", self.machine.state.now_ms))
 
     def use_follow_ups(self) -> None:
         """Two jobs fail in one command, and a schedule cannot start its run. A job without a project gets none."""

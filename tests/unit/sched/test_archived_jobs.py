@@ -11,14 +11,13 @@ from msgspec.structs import replace
 from tests.unit.golden.test_sched_log import HERE
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_prune import finished, prune_all
-from tiflow.sched.apply.prune import prunable
 from tiflow.base.ids import submission_token
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.archive.rows import pack_archive
 from tiflow.master.views.schedules import schedule_info
 from tiflow.meta.queries import unpack_archive
 from tiflow.sched.apply import unarchive
-from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.apply.prune import archive_of, prunable
 from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state import commands
 from tiflow.sched.state.commit import State
@@ -191,5 +190,3 @@ def test_an_expiry_frees_the_id_and_counts_once_even_if_the_job_is_deleted_later
     cluster.apply(commands.DeleteArchived(replace(jobs[0], expired=True)))
     assert (cluster.state.job_counts(), list(cluster.state.deleted)) == ({"succeeded": 2}, [jobs[0].uid])
     assert cluster.apply(commands.SubmitJob(JobSpec("a", GROUPS), "other", cluster.now_ms)).uid > jobs[0].uid
-
-

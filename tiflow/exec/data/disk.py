@@ -107,6 +107,8 @@ class DiskMonitor:
 
     async def _prune(self) -> None:
         bytes_max = self._retention.logs_size.bytes
-        removed, self.logs_bytes = await asyncio.to_thread(logs.prune, self._data_dir, bytes_max, set(self._running()))
+        removed, self.logs_bytes = await asyncio.to_thread(
+            logs.prune, self._data_dir, bytes_max, set(self._running())
+        )
         if removed:
             log.info("logs_pruned", jobs=len(removed))
