@@ -171,7 +171,7 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
-        ("GET", "jobs/j/tasks?state=failed", None, 400, "'failed': must be one of waiting, placed"),
+        ("GET", "jobs/j/tasks?state=Failed", None, 400, "'Failed': must be one of waiting, placed"),
         ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of waiting"),
         ("GET", "jobs?stat=failed", None, 400, "did you mean state?"),
         ("GET", "jobs/j/cancel", None, 405, "use POST"),

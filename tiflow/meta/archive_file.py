@@ -265,7 +265,7 @@ def _add_to_projects(connection: sa.Connection, growth: Counter[str]) -> None:
 
 def _overdue(connection: sa.Connection, now_ms: Millis, keep: Keep, kept: Container[int], limit: int) -> list[Any]:
     """Return up to `limit` jobs whose time is over. Each query reads one range of the index `jobs_by_expiry`."""
-    conditions = [JOBS.c.kept_until_ms.between(1, now_ms)]
+    conditions: list[sa.ColumnElement[bool]] = [JOBS.c.kept_until_ms.between(1, now_ms)]
     for state in TERMINAL:
         keep_ms = keep.failed_ms
         if state == JobState.SUCCEEDED:

@@ -593,7 +593,9 @@ class Recorder:
         packaged = (
             GroupSpec(f"g{at}", group.work, 2, attachments=used, packages=one) for at, one in enumerate(kinds)
         )
-        self.propose(SubmitJob(JobSpec("packaged", tuple(packaged), keep_ms=2_000), "packaged", self.machine.state.now_ms))
+        self.propose(
+            SubmitJob(JobSpec("packaged", tuple(packaged), keep_ms=2_000), "packaged", self.machine.state.now_ms)
+        )
 
     def use_follow_ups(self) -> None:
         """Two jobs fail in one command, and a schedule cannot start its run. A job without a project gets none."""
