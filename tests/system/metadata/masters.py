@@ -19,13 +19,13 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.values import Values
-from tiflow.meta.archive_file import ArchiveFile
+from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
 from tiflow.sched.state.commands import AnyCommand
 
 #: Each ended job is due at once, but the test decides when the leader looks for due jobs.
-AT_ONCE = Retention(0, 0, 1 << 30, lambda: True)
+AT_ONCE = Retention(0, Keep(0, 0), 1 << 30, lambda: True)
 
 
 class Master:
