@@ -24,6 +24,7 @@ Any other exception is a bug and ends the process.
 """
 
 import re
+from concurrent.futures import CancelledError
 from typing import ClassVar
 from urllib.parse import unquote
 
@@ -199,7 +200,7 @@ class OutcomeUnknown(TiflowError):
 
 
 class TaskFailed(Exception):
-    """A task has no result: it failed after its last retry, was canceled, or was skipped.
+    """A task has no result and no exception: it crashed, timed out, exited with an error code, or was skipped.
 
     This is not a `TiflowError`, because the cluster itself worked as requested.
 
@@ -218,6 +219,14 @@ class TaskFailed(Exception):
         log = f"tiflow job logs {self.job_id} --group {self.group} --task {self.index}"
         error = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
         return f"task {self.index} of group {self.group} of job {self.job_id}: {error} (its log: `{log}`)"
+
+
+class Canceled(CancelledError):
+    """The future or the job was canceled, so it has no result."""
+
+
+class RemoteError(Exception):
+    """The description of an exception that a task has raised, and that cannot be loaded in this process."""
 
 
 class TaskStopped(SystemExit):

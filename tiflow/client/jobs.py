@@ -228,7 +228,7 @@ class JobMethods(ClusterMethods):
             NotFound: The job or the member does not exist.
             FailedPrecondition: The job has no job master, has finished, or is being canceled.
         """
-        return self._masters.call(api.RestartJob(id=id, token=ids.new_uid(self._rng), member=member))
+        return self._masters.call(api.RetryJob(id, ids.new_uid(self._rng), member))
 
     def update(self, id: str, new: JobSpec | Mapping[str, Any]) -> JobChange:
         """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes.

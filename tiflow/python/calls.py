@@ -20,6 +20,7 @@ from typing import Any, Protocol, TypeAlias
 import cloudpickle
 from msgspec import msgpack
 
+from tiflow.errors import RemoteError
 from tiflow.python import hints, json_copy, pickler, running, singletons, versions
 from tiflow.python.encoding import PICKLED, NoJson, Pickled, encode_plain
 from tiflow.python.packing import Fetch, NeedsPackage, Package, content, expand
@@ -267,10 +268,6 @@ def unpack(package: Package, fetch: Fetch) -> Any:
     package = expand(package, fetch)
     data = content(package, fetch)
     return value_of(data) if package.kind == "outcome" else pickle.loads(data, buffers=map(fetch, package.buffers))
-
-
-class RemoteError(Exception):
-    """The description of an exception that cannot be pickled."""
 
 
 class RemoteTraceback(Exception):

@@ -67,6 +67,8 @@ STORE_SERVICE = "tiflow.v1.Store"  #: under this name, executors serve the subcl
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 HOSTS_PER_PAGE = 100
+WAITED_JOBS_MAX = 2_000
+WAIT_MS_MAX = 1_000  #: of `WaitJobs`; shorter than a client's time limit for one attempt
 TTL_MS_MAX = 3_650 * 86_400_000
 
 Reply = TypeVar("Reply")
@@ -170,6 +172,7 @@ class GetJob(Request[JobInfo], frozen=True):
     id: Text
     with_spec: bool = False
     waiter: Task | None = None
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class ListJobs(Request[JobPage], frozen=True):
@@ -210,7 +213,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 
 
 class RetryJob(Request[JobInfo], frozen=True):
-    """Run the tasks of an ended job again, except those that succeeded."""
+    """Run the tasks of an ended job again, except those that succeeded, or restart members of a long-running job."""
 
     right = Right(SUBMITTER, job="id")
     id: Text
@@ -220,15 +223,6 @@ class RetryJob(Request[JobInfo], frozen=True):
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
-class RestartJob(Request[JobInfo], frozen=True):
-    """Start new attempts of the members of a framework job, which continue from their checkpoints."""
-
-    right = Right(SUBMITTER, job="id")
-    id: Text
-    token: Text
-    member: Text = ""  #: `master` or the name of a worker; "": all members
-
-
 class ReadMember(Request[MemberReply], frozen=True):
     """Send a GET request to a member of a framework job."""
 
@@ -236,6 +230,7 @@ class ReadMember(Request[MemberReply], frozen=True):
     reads = True
     id: Text
     path: Text  #: as below /api/v1/jobs/ID/, with the query
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class PostToMember(Request[MemberReply], frozen=True):
@@ -246,6 +241,7 @@ class PostToMember(Request[MemberReply], frozen=True):
     id: Text
     path: Text  #: see `ReadMember`
     body: Annotated[bytes, Meta(max_length=1 << 20)] = b""  #: JSON
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class UpdateJob(Request[JobChange], frozen=True):
@@ -253,6 +249,7 @@ class UpdateJob(Request[JobChange], frozen=True):
 
     right = Right(SUBMITTER, job="spec.id", spec="spec")
     spec: JobSpec
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class ContinueJob(Request[JobInfo], frozen=True):
@@ -282,6 +279,19 @@ class WatchJob(Request[JobUpdate], frozen=True):
     waiter: Task | None = None
 
 
+class WaitJobs(Request[tuple[JobInfo, ...]], frozen=True):
+    """Wait until one of the jobs has ended, at most `wait_ms`, and return some of the ended jobs.
+
+    A job that is archived, deleted or in another project counts as ended, and has only its `uid`.
+    """
+
+    right = Right(VIEWER)
+    reads = True
+    uids: Annotated[tuple[Count, ...], Meta(max_length=WAITED_JOBS_MAX)]
+    wait_ms: Annotated[Millis, Meta(ge=0, le=WAIT_MS_MAX)] = 0
+    waiter: Task | None = None
+
+
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
     """Return the number of tasks of a group, and their states (`sched/query/grid.py`) as gzip."""
 
@@ -300,6 +310,7 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     limit: Count = 100
     waiter: Task | None = None
     states: Annotated[tuple[Text, ...], Meta(max_length=7)] = ()  #: only tasks of `group` in these states; (): all
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class GetAttempts(Request[TaskAttempts], frozen=True):
@@ -308,12 +319,14 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
     id: Text
     group: Text
     index: Count
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class GetErrors(Request[JobErrors], frozen=True):
     right = Right(VIEWER, job="id")
     reads = True
     id: Text
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class GetTimeline(Request[Timeline], frozen=True):
@@ -323,6 +336,7 @@ class GetTimeline(Request[Timeline], frozen=True):
     from_ms: Count = 0
     to_ms: Count = 0  #: 0: no end
     limit: Annotated[int, Meta(ge=1, le=ATTEMPTS_MAX)] = ATTEMPTS_MAX
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
@@ -364,6 +378,7 @@ class JobEvents(Request[EventPage], frozen=True):
     after_revision: Count = 0
     after_seq: Count = 0
     limit: Count = 1_000
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class GetJobStory(Request[JobStory], frozen=True):
@@ -374,6 +389,7 @@ class GetJobStory(Request[JobStory], frozen=True):
     id: Text
     group: Text = ""  #: required with `index`
     index: Count | None = None  #: None: all tasks
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 # ---- open jobs (pools of clients): groups are added until the job is sealed. Each call renews the client's lease

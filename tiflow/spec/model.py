@@ -405,6 +405,7 @@ class JobSpec(Record, frozen=True):
     #: job that starts in the same project when this one has failed, or when its schedule cannot start it
     on_failure: "JobSpec | None" = None
     on_success: "JobSpec | None" = None  #: job that starts when this one has finished
+    is_call: bool = False  #: whether the job is one call, whose only item has the arguments; see `is_map`
 
     @property
     def framework(self) -> bool:
@@ -415,6 +416,16 @@ class JobSpec(Record, frozen=True):
     def durable(self) -> bool:
         """Whether its job master is a function of `tiflow.workflow`."""
         return bool(self.groups) and type(work := self.groups[0].work) is Python and work.durable
+
+    @property
+    def is_map(self) -> bool:
+        """Whether the result of the job is a list. A map has one even if it has a single item."""
+        if self.is_call or self.durable or self.framework:
+            return False
+        if len(self.groups) != 1:
+            return True
+        group = self.groups[0]
+        return group.count != 1 or bool(group.items) or group.has_pages
 
     @property
     def is_pool(self) -> bool:

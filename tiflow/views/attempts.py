@@ -1,9 +1,12 @@
 """The values that describe attempts and failures to users. The rules of `views` apply."""
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import TaskInfo
+from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, TaskInfo, TaskStep
+from tiflow.views.steps import JobSteps
 
 ATTEMPTS_MAX = 5_000  #: in one answer
 
@@ -59,6 +62,28 @@ class JobErrors(Struct, frozen=True):
 
     errors: tuple[ErrorGroup, ...]  #: the most frequent first
     omitted: int  #: failed tasks that are in none of these
+
+
+class JobDetails(JobInfo, frozen=True):
+    """The state of a job with its errors, steps and checkpoints, from `Job.info(details=True)`."""
+
+    errors: JobErrors = JobErrors((), 0)  #: its failed tasks, grouped by their errors
+    steps: JobSteps | None = None  #: a page of the steps of a workflow; None for other jobs, and after they expire
+    checkpoints: tuple[CheckpointInfo, ...] = ()  #: the checkpoints of a long-running job, for submitters
+
+
+class JobHistory(Struct, frozen=True):
+    """What has happened to a job and its tasks, from `Job.history`. Iterating over it yields its `events`."""
+
+    events: tuple[JobEvent, ...]  #: events of the whole job, oldest first
+    tasks: tuple[TaskStep, ...]  #: placements, starts and ends of its tasks, oldest first
+    omitted: int = 0  #: number of older entries of `tasks` that are no longer kept
+    attempts: tuple[Attempt, ...] = ()  #: the measured attempts in the order of their starts, if requested
+    attempts_omitted: int = 0  #: as `Timeline.omitted`
+    missing: dict[str, str] = {}  #: by name of an executor: why its measurements are missing
+
+    def __iter__(self) -> Iterator[JobEvent]:
+        return iter(self.events)
 
 
 class PlacedTask(Struct, frozen=True):

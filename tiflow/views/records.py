@@ -48,7 +48,7 @@ class MemberReply(Struct, frozen=True):
 
 
 class JobChange(Struct, frozen=True):
-    """The outcome of `Client.update`."""
+    """The outcome of `Job.update`."""
 
     id: str  #: job id
     state: str  #: state of the job
@@ -123,17 +123,18 @@ class JobInfo(Struct, frozen=True):
     started_at_ms: Millis | None = None  #: time of the first placement of a task; None before that
     ended_at_ms: Millis | None = None  #: end of the job; None before that
     waiting: tuple[str, ...] = ()  #: reasons why tasks wait; in lists at most one, and only if no task runs
-    error: str = ""  #: reason of an early failure; from `Client.get` also the error of the first failed task
+    error: str = ""  #: reason of an early failure; from `Job.info` also the error of the first failed task
     dropped: GroupProgress = GroupProgress()  #: tasks of a pool whose results were read
-    members: tuple[MemberInfo, ...] = ()  #: job master and workers of a long-running job; only from `Client.get`
+    members: tuple[MemberInfo, ...] = ()  #: job master and workers of a long-running job; only from `Job.info`
     revision: int = 0  #: revision of the last change
-    result_rows: int = 0  #: number of recorded ends of tasks, as returned by `Client.history`
+    result_rows: int = 0  #: number of recorded ends of tasks
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
     labels: dict[str, str] = {}  #: labels of the job
-    data_bytes: int | None = None  #: size of its large values, items and files; only from `Client.get`
-    follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Client.get`
-    parent: str = ""  #: id of the durable job of which this job is a step; only from `Client.get`
+    data_bytes: int | None = None  #: size of its large values, items and files; only from `Job.info`
+    follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Job.info`
+    parent: str = ""  #: id of the durable job of which this job is a step; only from `Job.info`
     explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
+    is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
 
     @property
     def durable(self) -> bool:

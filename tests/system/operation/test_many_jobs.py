@@ -123,6 +123,7 @@ def read(ask: Ask) -> None:
     ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
+    assert ask(api.WaitJobs(tuple(range(api.WAITED_JOBS_MAX))))
 
 
 def change_jobs(ask: Ask) -> None:
@@ -164,7 +165,7 @@ def use_long_running_job(ask: Ask) -> None:
     for kind in (api.GetCheckpoint, api.ListCheckpoints, api.DeleteCheckpoint):
         ask(kind(holder, "key"))
     ask(api.UpdateJob(replace(spec, groups=(replace(master, grace_ms=7),))))
-    ask(api.RestartJob("long", token()[0]))
+    ask(api.RetryJob("long", token()[0]))
     ask(api.CancelJob("long"))
     ask(api.ContinueJob(replace(spec, id="next"), "long", *token()))
     for request in (api.CancelJob("next"), api.DeleteJob("next"), api.DeleteJob("long")):

@@ -37,7 +37,7 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",

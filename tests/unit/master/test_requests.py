@@ -58,7 +58,6 @@ WRITES = {
     "RaftSnapshot",
     "RaftTransfer",
     "RerunLost",
-    "RestartJob",
     "ResumeJob",
     "ResumeSchedule",
     "RetryJob",

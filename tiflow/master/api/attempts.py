@@ -45,7 +45,7 @@ class AttemptService:
         self._pages = pages
 
     async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
-        state, job = await self._find(request.id)
+        state, job = await self._find(request.id, request.uid)
         self._context.record_wait(request.waiter, job.uid)
         page = await list_tasks(state, job, request, self._context.state.executors)
         page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
@@ -57,7 +57,7 @@ class AttemptService:
         return await offload(lambda: views.with_measurements(page, measured, missing))
 
     async def get_attempts(self, request: api.GetAttempts, caller: Caller) -> TaskAttempts:
-        state, job = await self._find(request.id)
+        state, job = await self._find(request.id, request.uid)
         check_task(state, job, request.group, request.index)
         copy, one_task = (
             self._copy(state, job, job.result_rows),
@@ -75,7 +75,7 @@ class AttemptService:
         return TaskAttempts(task, tuple(attempts[-LIST_MAX:]), missing)
 
     async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
-        state, job = await self._find(request.id)
+        state, job = await self._find(request.id, request.uid)
         copy = self._copy(state, job, job.result_rows)
         from_ms, to_ms, limit = request.from_ms, request.to_ms or 1 << 53, request.limit
         known = await offload(lambda: views.replicated(copy, job))
@@ -87,7 +87,7 @@ class AttemptService:
         return Timeline(tuple(bars[:limit]), len(bars[limit:]), missing)
 
     async def get_errors(self, request: api.GetErrors, caller: Caller) -> JobErrors:
-        state, job = await self._find(request.id)
+        state, job = await self._find(request.id, request.uid)
         has_failed = any(group.failed for group in state.groups_of(job))
         return await offload(partial(job_errors, self._copy(state, job, 0 if has_failed else job.result_rows), job))
 
@@ -101,7 +101,7 @@ class AttemptService:
     async def _ask_member(
         self, request: api.ReadMember | api.PostToMember, message: pb.AskMemberRequest
     ) -> MemberReply:
-        state, job = await self._find(request.id)
+        state, job = await self._find(request.id, request.uid)
         if not job.spec.framework:
             raise FailedPrecondition(f"job {job.id} has no job master; only long-running jobs answer requests")
         path, _, message.query = request.path.removeprefix("/").partition("?")
@@ -127,8 +127,8 @@ class AttemptService:
 
         return await offload(lambda: list(islice(tasks(), min(request.limit, LIST_MAX))))
 
-    async def _find(self, job_id: str) -> tuple[State, Job]:
-        return await self._context.find(await self._context.read(), job_id)
+    async def _find(self, job_id: str, uid: int) -> tuple[State, Job]:
+        return await self._context.find(await self._context.read(), job_id, uid)
 
     def _copy(self, state: State, job: Job, from_row: int) -> State:
         copy, current = state.copy_of(job, from_row), self._context.state

@@ -7,6 +7,7 @@ so that an answer is never older than its request.
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from msgspec.structs import astuple, replace
 
@@ -44,6 +45,7 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     UpdateJob,
 )
+from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
 from tiflow.security.principal import Caller
 from tiflow.spec import names
@@ -63,6 +65,7 @@ from tiflow.views.records import (
 #: Concurrent submissions wait for a multiple of this time, so that they share an entry and a plan. gRPC accepts calls
 #: one by one, which would give each its own.
 GROUP_S = 0.01
+ENDED_PER_REPLY = 200
 
 
 class JobService:
@@ -153,7 +156,7 @@ class JobService:
             return JobInfo(job.id, job.uid)
 
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
-        state, job = await self._context.find(await self._context.read(), request.id)
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         info = job_info(state, job)
         groups = state.groups_of(job)
         error = info.error
@@ -232,14 +235,14 @@ class JobService:
         return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid), leader.waits.stalled_jobs())
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
-        _, job = await self._context.find(await self._context.read(), request.id)
+        _, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if self._context.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
         after = (request.after_revision, request.after_seq)
         return await self._context.archive.events(job, after, min(request.limit, LIST_MAX))
 
     async def get_job_story(self, request: api.GetJobStory, caller: Caller) -> JobStory:
-        state, job = await self._context.find(await self._context.read(), request.id)
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if request.index is not None:
             check_task(state, job, request.group, request.index)
         story = state.attempt_logs.get(job.uid) or AttemptLog(job.uid)
@@ -251,6 +254,25 @@ class JobService:
         async for update in Watch(self._context, request).updates():
             self._context.record_wait(request.waiter, update.job.uid)
             yield update
+
+    async def wait_jobs(self, request: api.WaitJobs, caller: Caller) -> list[JobInfo]:
+        context = self._context
+
+        def visible(uid: int) -> Job | None:
+            job = context.state.job_of(uid)
+            return job if job is not None and caller.principal.sees(job.spec.project) else None
+
+        def has_ended(uid: int) -> bool:
+            job = visible(uid)
+            return job is None or bool(job.ended_at_ms)
+
+        start = context.begin_read()
+        for uid in filter(visible, request.uids):
+            context.record_wait(request.waiter, uid)
+        await context.leader.watchers.until_any(request.uids, has_ended, request.wait_ms / 1_000)
+        state = await context.read(start)
+        ended = {uid: visible(uid) for uid in islice(filter(has_ended, request.uids), ENDED_PER_REPLY)}
+        return [job_info(state, job) if job else JobInfo(uid=uid) for uid, job in ended.items()]
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid)
@@ -264,16 +286,15 @@ class JobService:
         uid = await self._uid(request.id, request.uid)
         return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
 
-    async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
-        uid = await self._uid(request.id, request.uid)
-        state, job = await self._context.find(await self._context.read(), request.id, uid)
+    async def retry(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Run tasks of a job again. `state` contains the job."""
         if job.retry_token != request.token:
             self._context.leader.blobs.check_stored(job, state.steps.of(job.uid).blobs.values())
             if job.spec.durable and job.ended_at_ms and not job.parent:
                 await self._unarchive_with_children(job)
-        return await self.run_again(
-            RetryTasks(request.id, request.token, uid, group=request.group, tasks=request.tasks, by=caller.name)
-        )
+        command = RetryTasks(job.id, request.token, job.uid, group=request.group, tasks=request.tasks, by=caller.name)
+        await self.change(command, job.id)
+        return job_info(*await self._context.find(self._context.state, job.id, job.uid))
 
     async def _unarchive_with_children(self, job: Job) -> None:
         """A retry of a durable job continues its children in the same command."""
@@ -298,11 +319,6 @@ class JobService:
         """Return the uid to which a command is limited; 0: none. Raises NotFound for `uid`."""
         return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
 
-    async def run_again(self, command: RetryTasks) -> JobInfo:
-        """Apply the command, and return the job."""
-        await self.change(command, command.job_id)
-        return job_info(*await self._context.find(self._context.state, command.job_id))
-
     async def change(self, command: RetryTasks | RerunLost | UpdateJob, job_id: str) -> None:
         """Apply a command that can change an ended job, which may be archived."""
         leader, archive = self._context.leader, self._context.archive
@@ -325,7 +341,7 @@ class JobService:
                 return job_info(archived, archived.jobs[command.job_id])
             await self._proposer.propose(command)  # it may have been unarchived in the meantime
         leader.wake()  # send the change to the executors
-        return job_info(*await self._context.find(self._context.state, command.job_id))
+        return job_info(*await self._context.find(self._context.state, command.job_id, command.uid))
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete one job, wherever it is. An older job with the same id, which has expired, stays."""

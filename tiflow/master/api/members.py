@@ -20,7 +20,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.jobs import id_is_taken
 from tiflow.sched.query.tasks import job_state
-from tiflow.sched.state.commands import AskOnce, RetryTasks, StartWorkers, StopWorkers, SubmitJob, UpdateJob
+from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers, SubmitJob, UpdateJob
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.quota import Level, shortage
 from tiflow.security.principal import Caller
@@ -48,19 +48,17 @@ class MemberService:
 
     # ---- users
 
-    async def restart_job(self, request: api.RestartJob, caller: Caller) -> JobInfo:
-        job = self._context.state.jobs.get(request.id)
-        async with self._continuing if job is None or job.ended_at_ms else nullcontext():
-            return await self._restart(request, caller)
-
-    async def _restart(self, request: api.RestartJob, caller: Caller) -> JobInfo:
-        leader, member = self._context.leader, request.member
-        state, job = await self._context.find(self._context.state, request.id)
+    async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Retry the tasks of any job. For a long-running job, that restarts its members."""
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if not job.spec.framework:
-            raise FailedPrecondition(
-                f"job {job.id} has no job master to restart; `tiflow job retry {shown(job.id)}` runs its failed "
-                "tasks again"
-            )
+            return await self._jobs.retry(state, job, request, caller)
+        async with self._continuing if job.ended_at_ms else nullcontext():
+            return await self._restart(replace(request, uid=job.uid), caller)
+
+    async def _restart(self, request: api.RetryJob, caller: Caller) -> JobInfo:
+        leader, member = self._context.leader, request.group
+        state, job = await self._context.find(self._context.state, request.id, request.uid)
         if request.token in (job.token, job.retry_token):  # a repeated request
             return await self._jobs.submitted_info(job)
         if job.ended_at_ms:
@@ -72,7 +70,7 @@ class MemberService:
         if member and not job.closed and state.groups[job.uid, member].ended:
             raise FailedPrecondition(f"{member} of job {job.id} has ended and cannot be restarted")
         running = [row for row in state.placements_of(job.uid) if member in ("", row.group) and not job.closed]
-        info = await self._jobs.run_again(RetryTasks(job.id, request.token, job.uid, group=member, by=caller.name))
+        info = await self._jobs.retry(state, job, request, caller)
         leader.dispatcher.restart(running, 0, TASKS_PER_JOB_MAX, RESTARTED)
         return info
 
@@ -137,7 +135,7 @@ class MemberService:
     async def update_job(self, request: api.UpdateJob, caller: Caller) -> JobChange:
         leader, spec = self._context.leader, with_retry_policy(request.spec, self._context.retry)
         await offload(lambda: check_job(spec))
-        state, job = await self._context.find(await self._context.read(), spec.id)
+        state, job = await self._context.find(await self._context.read(), spec.id, request.uid)
         status = job_state(state, job)
         changed = await offload(lambda: changed_keys(job.spec, spec))
         if not changed:

@@ -1,33 +1,38 @@
 """The requests that wait for a change of the state during one term."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 
 class Watchers:
     """Wakes only the requests that a change concerns."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, dict[asyncio.Future[None], Callable[[], object]]] = {}  #: by job uid
+        self._waiting: dict[int, dict[asyncio.Future[None], Callable[[int], object]]] = {}  #: by job uid
         self._changed: set[int] = set()
 
     async def until(self, uid: int, condition: Callable[[], object], timeout_s: float) -> None:
         """Wait until the condition holds or the term ends, at most `timeout_s`. The condition is checked after each
         entry that changes the job."""
-        if condition():
+        await self.until_any((uid,), lambda _: condition(), timeout_s)
+
+    async def until_any(self, uids: Collection[int], condition: Callable[[int], object], timeout_s: float) -> None:
+        """Like `until`, for a condition that has to hold for one of several jobs."""
+        if any(map(condition, uids)):
             return
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(max(timeout_s, 0.0), _wake, future)
-        waiting = self._waiting.setdefault(uid, {})
-        waiting[future] = condition
+        for uid in uids:
+            self._waiting.setdefault(uid, {})[future] = condition
         try:
             await future
         finally:
             timer.cancel()
-            del waiting[future]
-            if not waiting:
-                del self._waiting[uid]
+            for uid in set(uids):
+                del self._waiting[uid][future]
+                if not self._waiting[uid]:
+                    del self._waiting[uid]
 
     def note_change(self, uid: int) -> None:
         if uid in self._waiting:
@@ -36,8 +41,9 @@ class Watchers:
     def notify(self) -> None:
         """Check the conditions of the jobs that have changed."""
         while self._changed:
-            for future, condition in self._waiting.get(self._changed.pop(), {}).items():
-                if condition():
+            uid = self._changed.pop()
+            for future, condition in self._waiting.get(uid, {}).items():
+                if condition(uid):
                     _wake(future)
 
     def end_term(self) -> None:

@@ -51,6 +51,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         revision=max([job.mod_revision, *[group.mod_revision for group in groups]]),
         labels=job.spec.labels,
         result_rows=job.result_rows,
+        is_map=job.spec.is_map,
     )
 
 

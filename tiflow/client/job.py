@@ -1,0 +1,517 @@
+"""`Job`: every operation on a job. The functions at the end are for the command line."""
+
+import math
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+
+from msgspec import json
+from msgspec.structs import asdict, replace
+
+from tiflow.base import ids
+from tiflow.base.startup import Deferred
+from tiflow.client.base import BaseClient
+from tiflow.client.checkpoints import Checkpoints
+from tiflow.client.display.member_progress import follow_members
+from tiflow.client.display.progress import follow, how_far
+from tiflow.client.files import FileList, list_files
+from tiflow.client.job_list import LIST_MAX, several
+from tiflow.client.job_results import JobReader, Results, awaited
+from tiflow.client.logs import LogChunk, read_logs
+from tiflow.client.options import in_project
+from tiflow.client.results import Result
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from tiflow.base.values import parse_duration_ms
+from tiflow.rpc import api
+from tiflow.rpc.own_task import own_task
+from tiflow.spec.failures import describe
+from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
+from tiflow.spec.parse import master_work
+from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.spec.update import master_of
+from tiflow.views.attempts import JobDetails, JobHistory
+from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, JobUpdate, MemberReply, TaskInfo
+from tiflow.views.steps import JobSteps, job_steps
+
+if TYPE_CHECKING:
+    from tiflow.client.shipping import ship
+    from tiflow.python import calls
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need them
+    ship = Deferred("tiflow.client.shipping.ship")
+    calls = Deferred("tiflow.python.calls")
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
+
+PROGRESS_POLL_S = 0.25  #: time between two looks at a job whose progress is shown and cannot be watched
+NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
+
+R_co = TypeVar("R_co", covariant=True)
+
+
+@dataclass(frozen=True)
+class Job(Generic[R_co]):
+    """Work that the cluster owns, as `start` and `Client.job` return it. Thread-safe.
+
+    The object is bound to one job. If that job is deleted, all methods raise NotFound, even if a newer job has the
+    same id. Awaiting a job returns its `result`; canceling the coroutine leaves the job alone.
+
+    Example::
+
+        job = client.command(["make", "test"])
+        print(job.wait().state)
+    """
+
+    _client: BaseClient = field(compare=False, repr=False)
+    id: str  #: job id, which begins with its project and a colon if that is not the client's current project
+    uid: int  #: unique number of the job; a later job with the same id has another one
+
+    # ---- waiting
+
+    def result(self, timeout: float | str | timedelta | None = None) -> R_co:
+        """Wait until the job has ended, and return its value. That is a list for a map, and for several tasks.
+
+        If tasks have raised exceptions, the exception of the first one is raised.
+
+        Args:
+            timeout: Time limit, in seconds or as in "30s". With 0, the job must have ended. Default: unlimited.
+
+        Raises:
+            TimeoutError: The job has not ended in time. It keeps running.
+            TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
+            Canceled: The job was canceled.
+        """
+        if timeout is not None:
+            self.wait(timeout)
+        value: R_co = JobReader(self._client, self.id, self.uid).result()
+        return value
+
+    @overload
+    def results(
+        self, *, ordered: bool = ..., details: Literal[True], pickles: bool = ..., rerun_lost: bool = ...
+    ) -> Results[Result]: ...
+    @overload
+    def results(
+        self, *, ordered: bool = ..., return_exceptions: bool = ..., pickles: bool = ..., rerun_lost: bool = ...
+    ) -> Results[Any]: ...
+    def results(
+        self,
+        *,
+        ordered: bool = True,
+        return_exceptions: bool = False,
+        details: bool = False,
+        pickles: bool = True,
+        rerun_lost: bool = False,
+    ) -> Results[Any]:
+        """Yield the value of each task as soon as it is available, with `for` or `async for`.
+
+        A task without a value raises as in `result`. While the job runs, a result that is lost with its executor is
+        computed again. Once the job has ended, such a result is an error.
+
+        Args:
+            ordered: Yield the values in the order of the tasks. With False, in the order in which the tasks end.
+            return_exceptions: Yield the exception of a task instead of raising it.
+            details: Yield a `tiflow.types.Result` for each task, with its index, its state, and its value or error.
+            pickles: Load pickled values, which can run arbitrary code. Use False for jobs of untrusted users: such
+                values are then replaced by their JSON copy. A task whose value has no copy counts as failed.
+            rerun_lost: Retry the tasks whose results cannot be read. An ended job then runs again, and may fail.
+        """
+        reader = JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
+        if details:
+            return Results(reader, reader.records(ordered=ordered))
+        return Results(reader, reader.values(ordered=ordered, return_exceptions=return_exceptions))
+
+    def wait(self, timeout: float | str | timedelta | None = None, *, progress: bool = False) -> JobInfo:
+        """Wait until the job has ended, and return its final state. This does not raise if the job has failed.
+
+        Args:
+            timeout: As for `result`.
+            progress: Show the progress on stderr: a bar in a terminal, otherwise a line every few seconds.
+
+        Raises:
+            TimeoutError: The job has not ended in time. It keeps running.
+        """
+        timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
+        deadline_s = time.monotonic() + timeout_s
+        if progress:
+            job = self._show_progress(deadline_s)
+        else:
+            job = self._wait_until(deadline_s)
+        if not job.ended:
+            raise TimeoutError(f"job {self.id} is still {job.state} after {timeout_s:g} s{how_far(job)}")
+        return job
+
+    def _wait_until(self, deadline_s: float) -> JobInfo:
+        """Return the state of the job when it has ended, or at the deadline."""
+        while True:
+            wait_s = min(max(deadline_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
+            ended = self._client._masters.call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
+            for job in ended:
+                if job.state == "succeeded" and job.succeeded == job.total and not job.long_running:
+                    return job  # `info` would have nothing to add
+            is_late = time.monotonic() >= deadline_s
+            if ended or is_late:
+                job = self.info()
+                if job.ended or is_late:  # otherwise it was retried
+                    return job
+
+    def _show_progress(self, deadline_s: float) -> JobInfo:
+        def states(job: JobInfo) -> Iterator[JobInfo]:
+            yield job
+            while not job.ended and time.monotonic() < deadline_s:
+                job = self._wait_until(min(deadline_s, time.monotonic() + PROGRESS_POLL_S))
+                yield job
+
+        first = self.info()
+        if first.long_running:
+            return follow_members(states(first))
+        return follow(states(first), lambda: self.info().waiting)
+
+    def as_future(self) -> Future[R_co]:
+        """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""
+        future: Future[R_co] = Future()
+        self._client._job_waiter.add(self.uid, future, self.result)
+        return future
+
+    def __await__(self) -> Generator[Any, None, R_co]:
+        return awaited(self.as_future()).__await__()
+
+    # ---- reading
+
+    @overload
+    def info(self, *, spec: bool = ...) -> JobInfo: ...
+    @overload
+    def info(self, *, details: Literal[True], steps_from: int = ..., steps_limit: int = ...) -> JobDetails: ...
+    def info(
+        self, *, spec: bool = False, details: bool = False, steps_from: int = 1, steps_limit: int = 1_000
+    ) -> JobInfo:
+        """Return the state and the progress of the job, and why its tasks wait.
+
+        Args:
+            spec: Include the description of the job, without its items.
+            details: Return a `tiflow.types.JobDetails`, with the description, the errors of tasks, the steps of a
+                workflow, and the checkpoints of a long-running job. No pickles are loaded.
+            steps_from: Number of the first step, or -N for the last N steps.
+            steps_limit: Maximum number of steps. A page with large results has fewer; continue at `steps.next`.
+        """
+        job = self._client._masters.call(api.GetJob(self.id, spec or details, own_task(), self.uid))
+        if not details:
+            return job
+        found = JobDetails(**asdict(job))
+        if job.failed:
+            found = replace(found, errors=self._client._masters.call(api.GetErrors(self.id, self.uid)))
+        if job.durable:
+            with suppress(FailedPrecondition):  # the steps have expired
+                found = replace(found, steps=self._steps(steps_from, steps_limit))
+        if job.long_running:
+            with suppress(PermissionDenied):  # viewers cannot list them
+                found = replace(found, checkpoints=tuple(one.info for one in checkpoints(self).list()))
+        return found
+
+    def _steps(self, start: int, limit: int) -> JobSteps:
+        if start < 0:
+            start = max(1, self._steps(1, 1).total + start + 1)
+        return job_steps(self._client._masters.call(api.ListSteps(self.id, self.uid, start, limit)))
+
+    def history(
+        self, index: int | None = None, *, group: str = "", attempts: bool = False, from_ms: int = 0, to_ms: int = 0
+    ) -> JobHistory:
+        """Return what has happened to the job and to its tasks.
+
+        Args:
+            index: Only include this task. Default: all tasks.
+            group: Name of the task's group. Default: the first group.
+            attempts: Also ask the executors for the times and the resources of the attempts. Neighboring attempts
+                are merged if there are more than 5,000.
+            from_ms: Without `index`, only include attempts that ran at or after this time.
+            to_ms: Without `index`, only include attempts that ran at or before this time. Default: no end.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
+        call = self._client._masters.call
+        if index is not None and not group:
+            group = _first_group(self.info())
+        log = call(api.GetJobStory(self.id, group, index, self.uid))
+        history = JobHistory(self._events(), log.steps, log.omitted)
+        if not attempts:
+            return history
+        if index is not None:
+            task = call(api.GetAttempts(self.id, group, index, self.uid))
+            return replace(history, attempts=task.attempts, missing=task.missing)
+        timeline = call(api.GetTimeline(self.id, from_ms, to_ms, uid=self.uid))
+        return replace(history, attempts=timeline.bars, attempts_omitted=timeline.omitted, missing=timeline.missing)
+
+    def _events(self) -> tuple[JobEvent, ...]:
+        request = api.JobEvents(self.id, limit=LIST_MAX, uid=self.uid)
+        events = page = self._client._masters.call(request).events
+        while len(page) == LIST_MAX:
+            request = replace(request, after_revision=page[-1].revision, after_seq=page[-1].seq)
+            page = self._client._masters.call(request).events
+            events += page
+        return events
+
+    def tasks(
+        self, *, group: str = "", state: str | Iterable[str] = "", start: int = 0, limit: int = 100
+    ) -> tuple[TaskInfo, ...]:
+        """List the tasks of the job with their states.
+
+        Args:
+            group: Only list tasks of this group, in order of their indexes. Default: all groups, running tasks first.
+            state: Only list tasks in this state, for example "failed", or in these states. Needs `group` if the job
+                has several.
+            start: Index of the first task, with `group`.
+            limit: Maximum number of tasks.
+
+        Raises:
+            NotFound: The group does not exist.
+        """
+        states = tuple(sorted(set(several(state))))
+        return self._client._masters.call(api.ListTasks(self.id, group, start, limit, own_task(), states, self.uid))
+
+    def logs(
+        self,
+        index: int = 0,
+        *,
+        group: str = "",
+        attempt: int = 0,
+        follow: bool = False,
+        stream: str = "",
+        tail_bytes: int = 0,
+        tail_lines: int | None = None,
+        since: float | str | timedelta = 0,
+        timestamps: bool = False,
+    ) -> Iterator[LogChunk]:
+        """Yield the output of a task.
+
+        The function of a workflow has a new attempt after each wait. Its steps name the attempt of each call.
+
+        Example::
+
+            for chunk in job.logs(3, follow=True):
+                sys.stdout.buffer.write(chunk.data)
+
+        Args:
+            index: Index of the task.
+            group: Name of the task's group. Default: the first group.
+            attempt: Number of the attempt. Default: the latest one.
+            follow: Wait for the task to start, and continue until it has ended.
+            stream: "stdout" or "stderr". Default: both.
+            tail_bytes: Only read the last bytes. Default: all.
+            tail_lines: Only read the last lines of each stream. Default: all.
+            since: Only read the most recent output, in seconds or as in "10m". Default: all.
+            timestamps: Set `LogChunk.at_ms`. Its precision is a second, or a thousandth of the attempt's age.
+
+        Raises:
+            NotFound: The task or its output does not exist. The message has the reason.
+        """
+        since_ms = round(_seconds(since, "since") * 1_000)
+        job = self.info()
+        totals = {progress.name: progress.total for progress in job.groups}
+        group = group or _first_group(job)
+        if group not in totals:
+            raise NotFound(f"group {group} of job {self.id} not found; its groups are {', '.join(totals)}")
+        if not 0 <= index < totals[group]:
+            raise NotFound(
+                f"task {index} of group {group} of job {self.id} not found; the group has {totals[group]} tasks, "
+                "numbered from 0"
+            )
+        request = pb.LogsRequest(
+            job_uid=job.uid,
+            group=group,
+            index=index,
+            attempt=attempt,
+            follow=follow,
+            stream=stream,
+            tail_bytes=tail_bytes,
+            tail_lines=tail_lines,
+            since_ms=since_ms,
+            timestamps=timestamps,
+        )
+        return read_logs(self._client._masters, self._client._executors, self.id, request)
+
+    def files(self) -> FileList:
+        """List the files that were kept for the job, as selected by its `outputs`. `TaskFile.read` reads one.
+
+        Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
+        """
+        executors = self._client._masters.call(api.ListExecutors())
+        return list_files(self._client._executors, self.info(spec=True), executors, task_ends(self))
+
+    def _ipython_display_(self) -> None:
+        from tiflow.client.display import notebook
+
+        notebook.show_job(self.id, self.info)
+
+    # ---- changing
+
+    def cancel(self, *, reason: str = "") -> JobInfo:
+        """Cancel the job, and record the `reason` in its history. An ended job does not change.
+
+        Running tasks get SIGTERM, and SIGKILL after their grace period. Use `wait` to wait for their end.
+        """
+        return self._client._masters.call(api.CancelJob(self.id, reason, self.uid))
+
+    def pause(self, *, reason: str = "") -> JobInfo:
+        """Start no more tasks of the job, and record the `reason` in its history. An ended job does not change.
+
+        Tasks that are already on an executor run to their end. The job master and the workers of a long-running job
+        are stopped, and resume from their checkpoints after `resume`.
+        """
+        return self._client._masters.call(api.PauseJob(self.id, reason, self.uid))
+
+    def resume(self, *, reason: str = "") -> JobInfo:
+        """Resume the paused job, and record the `reason` in its history."""
+        return self._client._masters.call(api.ResumeJob(self.id, reason, self.uid))
+
+    def retry(self, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
+        """Run the failed and canceled tasks of the ended job again, or restart a long-running job.
+
+        Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The deadline of
+        the job and its counts of failures start over. A workflow continues at its failed step.
+
+        The members of a long-running job continue from their checkpoints. Running members are stopped first, and
+        members that wait after a failure start at once.
+
+        Args:
+            group: Only retry tasks of this group, or only restart this member. Default: all.
+            tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
+
+        Raises:
+            FailedPrecondition: The job has not ended, has no task to retry, or belongs to a client process.
+            InvalidArgument, NotFound: The job has no such group, task or member.
+        """
+        ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
+        token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
+        return self._client._masters.call(api.RetryJob(self.id, token, group, ranges, self.uid))
+
+    def delete(self) -> None:
+        """Delete the ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
+        self._client._masters.call(api.DeleteJob(self.id, self.uid), done_if=NotFound)
+
+    def update(self, new: JobSpec | Mapping[str, Any]) -> JobChange:
+        """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes.
+
+        Example::
+
+            job.update(tiflow.load_job("mirror.toml"))
+            job.update({"worker-count": 8})
+
+        Args:
+            new: The new description of the job, or only its complete new config. The config, the path, and the
+                options for retries, timeout, grace and ulimits may change.
+
+        Raises:
+            InvalidArgument: The description is invalid, or the job type refuses the config. Nothing has changed.
+            FailedPrecondition: Another key differs, or the job has no job master or has succeeded.
+        """
+        if isinstance(new, Mapping):
+            old = self.info(spec=True).spec
+            assert old is not None
+            work = master_of(old)
+            new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
+        if not isinstance(new, JobSpec):
+            raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
+        spec = in_project(replace(new, id=self.id), "", self._client.project)
+        with ship.shipped(spec, self._client._new_upload(spec.project)) as spec:
+            return self._client._masters.call(api.UpdateJob(spec, self.uid))
+
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a value to the workflow, which gets it once from `tiflow.signal(name)`, now or later.
+
+        When this returns, the signal is replicated.
+
+        Args:
+            name: Name of the signal.
+            value: Any value of up to 64 KiB that can be pickled.
+
+        Raises:
+            FailedPrecondition: The job is not a workflow, or has ended.
+            InvalidArgument: The name or the value is invalid.
+        """
+        if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
+            raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
+        try:
+            data = calls.encode(value)
+        except Exception as error:  # a user's __reduce__ may raise anything
+            raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
+        if len(data) > INLINE_BYTES_MAX:
+            raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
+        self._client._masters.call(api.SendSignal(self.id, name, data, ids.new_uid(self._client._rng), self.uid))
+
+    def ask(self, path: str, *, post: object = None) -> MemberReply:
+        """Send a GET or POST request to a member of the long-running job, and return its answer.
+
+        Args:
+            path: A route of the job master, or workers/NAME/PATH. It may have a query.
+            post: Send a POST request with this value as JSON. It needs the role submitter. Default: a GET request.
+
+        Raises:
+            NotFound: The worker does not exist.
+            FailedPrecondition: The job has no job master, or the member does not run.
+            OutcomeUnknown: The member may or may not have handled the POST request, which is never repeated.
+        """
+        if post is None:
+            return self._client._masters.call(api.ReadMember(self.id, path, self.uid))
+        try:
+            body = json.encode(post)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidArgument(f"post: cannot be sent as JSON: {error}") from None
+        return self._client._masters.call(api.PostToMember(self.id, path, body, self.uid))
+
+
+def _seconds(value: Any, key: str) -> float:
+    """Convert a duration. As in the standard library, a negative number means 0."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, int | float) and not isinstance(value, bool) and not math.isnan(value):
+        return max(value, 0)
+    return parse_duration_ms(value, key, 0, 1 << 53) / 1_000
+
+
+def _first_group(job: JobInfo) -> str:
+    if not job.groups:
+        raise NotFound(f"job {job.id} has no tasks")
+    return job.groups[0].name
+
+
+def watch(job: Job[Any]) -> Iterator[JobInfo]:
+    """Yield the state of a job now and after each change, until it has ended."""
+    request = api.WatchJob(job.id, job.uid, NO_ROWS, waiter=own_task())
+    with closing(job._client._masters.stream(lambda: request)) as updates:
+        for update in updates:
+            yield update.job
+
+
+def task_ends(job: Job[Any]) -> Iterator[Ended]:
+    """Yield the recorded ends of tasks up to now, the oldest first. Commands that succeeded without a result are not
+    recorded."""
+    row = 0
+    with closing(job._client._masters.stream(lambda: api.WatchJob(job.id, job.uid, row))) as updates:
+        for update in updates:
+            for ended in update.rows:
+                row = ended.row + 1
+                yield ended
+            if row >= update.job.result_rows:
+                return
+
+
+def cursors(job: Job[Any]) -> dict[str, int]:
+    """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""
+    request = api.WatchJob(job.id, job.uid, NO_ROWS, rows_only=True)
+    with closing(job._client._masters.stream(lambda: request)) as updates:
+        return {one.group: one.cursor for one in next(updates).placed}
+
+
+def checkpoints(job: Job[Any], *, attempt: int = 0, holder: str = "") -> Checkpoints:
+    """Return the checkpoints of a long-running job.
+
+    Args:
+        attempt: Attempt of the member that uses the checkpoints, which fences earlier attempts. Default: read-only.
+        holder: Name of the worker. Default: the job master.
+    """
+    return Checkpoints(job._client._masters, api.CheckpointOwner(job.id, job.uid, holder, attempt))

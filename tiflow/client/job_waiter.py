@@ -1,0 +1,97 @@
+"""Waits for any number of jobs with one thread and one request at a time."""
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NamedTuple
+
+from tiflow.rpc import api
+from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_masters import MasterChannel
+
+READ_THREADS = 4
+#: A request does not cover jobs that are added meanwhile. So it lasts only as long as no job has been added before
+#: it, within these limits.
+WAIT_S_MIN, WAIT_S_MAX = 0.02, 0.25
+
+
+class _Wait(NamedTuple):
+    read: Callable[[], Any]  #: returns the value of the future once the job has ended
+    task: api.Task | None  #: the task that waits, which frees its slot meanwhile
+
+
+class JobWaiter:
+    """Turns jobs into futures. Its threads exist only while a future is pending. Thread-safe."""
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+        self._lock = threading.Lock()
+        self._waits: dict[int, dict[Future[Any], _Wait]] = {}  #: by uid; the jobs to ask about next come first
+        self._added_s = 0.0
+        self._thread: threading.Thread | None = None
+
+    def add(self, uid: int, future: Future[Any], read: Callable[[], Any]) -> None:
+        """Give the future the outcome of `read` when the job has ended. Canceling the future ends the wait."""
+        with self._lock:
+            self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
+            self._added_s = time.monotonic()
+            if self._thread is None or not self._thread.is_alive():  # a forked child does not have the thread
+                self._thread = threading.Thread(target=self._run, name="tiflow-jobs", daemon=True)
+                self._thread.start()
+
+    def _run(self) -> None:
+        readers = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="tiflow-jobs")
+        while request := self._next_request():
+            try:
+                for job in self._masters.call(request):
+                    for future, wait in self._take(job.uid).items():
+                        _read_in(readers, future, wait.read)
+            except Exception as error:  # noqa: BLE001  nobody else would end the futures
+                for uid in request.uids:
+                    for future in self._take(uid):
+                        with suppress(InvalidStateError):  # it was canceled
+                            future.set_exception(error)
+        readers.shutdown(wait=False)
+
+    def _next_request(self) -> api.WaitJobs | None:
+        """Drop the canceled futures, and return the request for the others; None if the thread can end."""
+        task, waiter = own_task(), None
+        with self._lock:
+            uids = []
+            for uid in list(islice(self._waits, api.WAITED_JOBS_MAX)):
+                waits = {future: wait for future, wait in self._waits.pop(uid).items() if not future.done()}
+                if waits:
+                    self._waits[uid] = waits
+                    uids.append(uid)
+                if any(wait.task == task for wait in waits.values()):  # not a later task of this worker process
+                    waiter = task
+            if not self._waits:
+                self._thread = None
+                return None
+            wait_s = min(max(time.monotonic() - self._added_s, WAIT_S_MIN), WAIT_S_MAX)
+        return api.WaitJobs(tuple(uids), round(wait_s * 1_000), waiter)
+
+    def _take(self, uid: int) -> dict[Future[Any], _Wait]:
+        with self._lock:
+            return self._waits.pop(uid, {})
+
+
+def _read_in(readers: ThreadPoolExecutor, future: Future[Any], read: Callable[[], Any]) -> None:
+    try:
+        readers.submit(resolve, future, read)
+    except RuntimeError:  # the program is ending, and its exit functions wait for the future
+        resolve(future, read)
+
+
+def resolve(future: Future[Any], read: Callable[[], Any]) -> None:
+    """Give a future the value or the exception of `read`, unless the future is canceled."""
+    with suppress(InvalidStateError):
+        try:
+            value = read()
+        except BaseException as error:  # noqa: BLE001  a task may raise anything
+            future.set_exception(error)
+        else:
+            future.set_result(value)

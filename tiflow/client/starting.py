@@ -1,0 +1,199 @@
+"""Starts jobs: calls, maps, commands and job files. A job is on a majority of the masters' disks when it is returned."""
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.base import ids
+from tiflow.client import submission
+from tiflow.client.base import BaseClient
+from tiflow.client.job import Job
+from tiflow.client.options import (
+    TaskOptions,
+    check_type,
+    checked,
+    group_spec,
+    in_project,
+    job_spec,
+    outputs,
+    with_follow_ups,
+)
+from tiflow.client.shipping import ship
+from tiflow.client.shipping.uploads import Upload
+from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.rpc import api
+from tiflow.rpc.own_task import own_task
+from tiflow.spec import job_file, sources
+from tiflow.spec.env_option import parse_variables
+from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Python, Work
+from tiflow.spec.names import project_in
+from tiflow.views.records import JobInfo
+
+
+def start_call(
+    client: BaseClient,
+    function: str | Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> Job[Any]:
+    """Start a job that makes one call. The function may be a name, "module:function"."""
+    return _start_python(client, function, [[*args, dict(kwargs)]], "call", options)
+
+
+def start_map(
+    client: BaseClient,
+    function: str | Callable[..., Any],
+    iterables: Sequence[Iterable[Any]],
+    options: Mapping[str, Any],
+) -> Job[list[Any]]:
+    """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
+    if not iterables:
+        raise TypeError("start_map needs at least one iterable, as in fetch.start_map(urls)")
+    for items in iterables:
+        if isinstance(items, str | bytes):
+            raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+    if len(iterables) == 1:
+        return _start_python(client, function, iterables[0], "item", options)
+    rows: Iterable[list[Any]] = map(list, zip(*iterables, strict=True))  # tuples would have to be pickled
+    if all(isinstance(items, Sized) for items in iterables):
+        rows = list(rows)
+    return _start_python(client, function, rows, "args", options)
+
+
+def _start_python(
+    client: BaseClient,
+    function: str | Callable[..., Any],
+    items: Iterable[Any],
+    arguments: str,
+    options: Mapping[str, Any],
+) -> Job[Any]:
+    given = checked(options, TaskOptions)
+    submission.check_imported()
+    with upload_for(client, given) as upload:
+        work, blocks, attachments = submission.python_work(function, items, None, upload)
+        work = replace(work, arguments=arguments)
+        return _start_group(
+            client, work, given, upload, count=items_count(blocks), items=blocks, attachments=attachments
+        )
+
+
+def start_command(
+    client: BaseClient,
+    argv: Sequence[str | os.PathLike[str]],
+    items: Iterable[Any] | None,
+    count: int | None,
+    cwd: str | os.PathLike[str],
+    stdin: str | bytes | os.PathLike[str] | None,
+    result: str,
+    options: Mapping[str, Any],
+) -> Job[Any]:
+    """See `Client.command`."""
+    given = checked(options, TaskOptions)
+    variables = parse_variables(given.get("env"), None, "env")
+    check_type("env", variables, dict[str, str])
+    check_type("count", count, int | None)
+    if not isinstance(cwd, str | os.PathLike):
+        raise InvalidArgument(f"cwd = {cwd!r}: must be a path")
+    if isinstance(argv, str):
+        raise InvalidArgument(f'argv = "{argv}": must be a list, for example ["sh", "-c", "{argv}"]')
+    if items is not None and count is not None:
+        raise InvalidArgument(f"count = {count}: conflicts with items; remove one of them")
+    blocks: tuple[bytes, ...] = ()
+    if items is not None:
+        blocks = items_encode(items)
+        count = items_count(blocks)
+    elif count is None:
+        count = 1
+    work = job_file.command(argv, variables, os.fspath(cwd), result, submission.current_directory())
+    submission.check_imported()
+    if stdin is not None:
+        given["stdin"] = stdin
+    return _start_group(client, work, given, upload_for(client, given), count=count, items=blocks)
+
+
+def _start_group(client: BaseClient, work: Work, options: dict[str, Any], upload: Upload, **fields: Any) -> Job[Any]:
+    name = options.get("name", "main")
+    group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
+    return ship_and_submit(client, in_project(job_spec((group,), options), upload.project, ""), upload)
+
+
+def start_spec(
+    client: BaseClient, given: object, from_job: str, options: Mapping[str, Any], *, dry_run: bool
+) -> Job[Any] | JobInfo:
+    """See `Client.start`."""
+    submission.check_imported()
+    check_type("from_job", from_job, str)
+    if given is None and from_job:
+        return _clone(client, from_job, options, dry_run=dry_run)
+    spec = _spec_of(given)
+    spec = with_follow_ups(spec, on_failure=options.get("on_failure"), on_success=options.get("on_success"))
+    spec = replace(spec, id=options.get("id") or spec.id)
+    spec = sources.with_items(in_project(spec, options.get("project") or "", client.project))
+    upload = client._new_upload(spec.project, dry_run=dry_run)
+    if not dry_run:
+        return ship_and_submit(client, spec, upload, from_job)
+    with ship.shipped(replace(spec, id=spec.id or _new_id(client)), upload) as spec:
+        return client._masters.call(api.CheckJob(spec))
+
+
+def _spec_of(given: object) -> JobSpec:
+    if isinstance(given, JobSpec):
+        return given
+    if isinstance(given, str | os.PathLike):
+        return job_file.load_job(given)
+    if isinstance(given, Mapping):
+        return job_file.parse_job(dict(given), "spec", Path.cwd())
+    raise InvalidArgument(
+        f"spec = {given!r:.80}: must be the path of a job file, a dict with its keys, or what tiflow.load_job "
+        "returns; for a function, write tiflow.task(function).start(...)"
+    )
+
+
+def _clone(client: BaseClient, from_job: str, options: Mapping[str, Any], *, dry_run: bool) -> Job[Any]:
+    refused = [name for name, value in {**options, "dry_run": dry_run or None}.items() if value is not None]
+    for name in refused:
+        if name != "id":
+            raise InvalidArgument(f"{name}: cannot be set for a copy of a job; remove it, or pass a job file")
+    return submit(client, options.get("id") or "", lambda id, token, at_ms: api.CloneJob(from_job, id, token, at_ms))
+
+
+def upload_for(client: BaseClient, options: Mapping[str, Any]) -> Upload:
+    """Return an empty upload in the project of the job that has these options."""
+    project = options.get("project") or project_in(str(options.get("id", "")), client.project)
+    return client._new_upload(project or DEFAULT_PROJECT)
+
+
+def ship_and_submit(client: BaseClient, spec: JobSpec, upload: Upload, from_job: str = "") -> Job[Any]:
+    """Send the data and the files of a job, and submit it."""
+    for group in spec.groups:
+        if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
+            # without an executor that can load its pickles, the job would wait forever
+            client._has_same_python = submission.usable_slots(client._masters, group.selectors) > 0
+    with ship.shipped(spec, upload, spec.id or "any") as spec:
+
+        def request(id: str, token: str, at_ms: int) -> api.Request[JobInfo]:
+            if from_job:
+                return api.ContinueJob(replace(spec, id=id), from_job, token, at_ms)
+            return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
+
+        return submit(client, spec.id, request)
+
+
+def submit(client: BaseClient, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> Job[Any]:
+    """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time."""
+    while not id:
+        with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
+            return submit(client, _new_id(client), request)
+    with ids.submission_token() as token:
+        job = client._masters.call(request(id, token, client._clock.now_ms()))
+    return Job(client, job.id, job.uid)
+
+
+def _new_id(client: BaseClient) -> str:
+    return ids.new_id(client._rng, client._clock.now_ms())
