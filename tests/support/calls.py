@@ -15,4 +15,4 @@ def start(client: Client, function: str | Callable[..., Any], /, *args: Any, **o
 def start_map(
     client: Client, function: str | Callable[..., Any], /, *iterables: Iterable[Any], **options: Any
 ) -> Job[list[Any]]:
-    return starting.start_map(client, function, iterables, options)
+    return starting.start_map(client, function, iterables, {}, options)

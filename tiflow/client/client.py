@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -16,11 +16,15 @@ from tiflow.base.clock import SystemClock
 from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_addresses
 from tiflow.client.admin.audit import Audit
+from tiflow.client.admin.cluster import Admin
 from tiflow.client.admin.projects import Projects
 from tiflow.client.admin.secrets import Secrets
 from tiflow.client.admin.tokens import Tokens
 from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
+from tiflow.client.job import Job
+from tiflow.client.job_list import JobList, find_jobs, several
+from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
     FollowUp,
@@ -50,10 +54,11 @@ from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Wo
 from tiflow.spec.names import project_in
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
+from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import Deployment, JobInfo
 
 if TYPE_CHECKING:
-    from tiflow.client import submission
+    from tiflow.client import starting, submission
     from tiflow.client.calls.pool import PoolExecutor
     from tiflow.client.shipping import refs as handles
     from tiflow.client.shipping import ship as shipping
@@ -64,6 +69,7 @@ if TYPE_CHECKING:
     from tiflow.spec import job_file, sources
 else:  # most commands do not need them
     submission = Deferred("tiflow.client.submission")
+    starting = Deferred("tiflow.client.starting")
     handles = Deferred("tiflow.client.shipping.refs")
     shipping = Deferred("tiflow.client.shipping.ship")
     job_file = Deferred("tiflow.spec.job_file")
@@ -73,6 +79,7 @@ else:  # most commands do not need them
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
 
 T = TypeVar("T")
+Spec: TypeAlias = JobSpec | Mapping[str, Any] | str | os.PathLike[str]
 
 
 class Client(JobMethods):
@@ -160,6 +167,8 @@ class Client(JobMethods):
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
         self.tokens = Tokens(self._masters)  #: tokens of people and programs; see `Tokens`
         self.secrets = Secrets(self._masters)  #: secrets of jobs; see `Secrets`
+        self._job_waiter = JobWaiter(self._masters)
+        self.admin = Admin(self._masters)  #: masters, executors and the audit log; see `Admin`
         self.audit = Audit(self._masters)  #: who has done what; see `Audit`
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
         self.schedules = Schedules(
@@ -579,10 +588,134 @@ class Client(JobMethods):
             self._masters, self._executors, self._blobs, ids.new_id(self._rng, self._clock.now_ms()), **options
         )
 
-    def job(self, id: str) -> JobHandle:
-        """Return a handle for a job of the current project, or with `PROJECT:ID` of any. Raises NotFound."""
-        job = self.get(id)
-        return JobHandle(self, job.id, job.uid)
+    def job(self, id: str, *, uid: int | None = None) -> Job[Any]:
+        """Return the job of the current project that has this id now, or with `PROJECT:ID` a job of any project.
+
+        Args:
+            id: The job id.
+            uid: The `JobInfo.uid` of the job, as `jobs` lists it. This saves a request.
+
+        Raises:
+            NotFound: The job does not exist.
+        """
+        check_type("id", id, str)
+        if uid is not None:
+            return Job(self, id, uid)
+        job = self._masters.call(api.GetJob(id))
+        return Job(self, job.id, job.uid)
+
+    def jobs(
+        self,
+        *,
+        limit: int = 100,
+        state: str | Iterable[str] = "",
+        project: str | Iterable[str] = "",
+        type: str | Iterable[str] = "",
+        labels: Mapping[str, str] | None = None,
+        schedule: str = "",
+        search: str = "",
+        submitted_after_ms: int = 0,
+        submitted_before_ms: int = 0,
+        before_uid: int = 0,
+    ) -> JobList:
+        """List the jobs that match all filters, the newest first, including archived ones.
+
+        Args:
+            limit: Maximum number of jobs.
+            state: One or more states, for example "running". Default: all states.
+            project: One or more projects. Default: all projects.
+            type: One or more types, for example "command". Default: all types.
+            labels: Labels that a job must have.
+            schedule: Only list the runs of this schedule.
+            search: A part of the id.
+            submitted_after_ms: Only list jobs that were submitted after this time.
+            submitted_before_ms: Only list jobs that were submitted before this time.
+            before_uid: The `next` of the previous page, to get the page after it.
+        """
+        check_type("limit", limit, int)
+        wanted = JobFilter(
+            state=parse_states(several(state), "state"),
+            project=several(project),
+            type=several(type),
+            label=tuple(f"{key}={value}" for key, value in (labels or {}).items()),
+            schedule=schedule,
+            q=search,
+            submitted_after_ms=submitted_after_ms,
+            submitted_before_ms=submitted_before_ms,
+        )
+        return find_jobs(self._masters, wanted, limit or 100, before_uid)
+
+    @overload
+    def start(
+        self, spec: Spec | None = ..., *, from_job: str = ..., dry_run: Literal[True], **options: Unpack[JobOptions]
+    ) -> JobInfo: ...
+    @overload
+    def start(self, spec: Spec | None = ..., *, from_job: str = ..., **options: Unpack[JobOptions]) -> Job[Any]: ...
+    def start(
+        self, spec: Spec | None = None, *, from_job: str = "", dry_run: bool = False, **options: Unpack[JobOptions]
+    ) -> Job[Any] | JobInfo:
+        """Start a job from a job file.
+
+        When this returns, the job is on the disks of a majority of the masters. Files that contain the items are read
+        now, on this machine.
+
+        Example::
+
+            client.start("wordcount.toml", id="wordcount-2")
+            client.start({"type": "fake", "config": {"worker-count": 4}})
+
+        Args:
+            spec: The path of a job file, a dict with its keys, or what `tiflow.load_job` returns.
+            from_job: Id of an earlier job. Without `spec`, the new job is a copy of it, with the same items. With
+                `spec`, both are long-running jobs of one type, and the new job starts with a copy of the checkpoints.
+            dry_run: Only check the job, and return it as it would be. Its `waiting` says for each group how many
+                executors have room, or why none has.
+            options: Options that replace the values of the job file.
+
+        Raises:
+            InvalidArgument: The job is invalid. The message names the key, its value and the remedy.
+            AlreadyExists: Another job has the same id.
+            ResourceExhausted: A quota of the project is reached.
+            NotFound, FailedPrecondition: `from_job` does not exist, or cannot be copied or continued.
+        """
+        return starting.start_spec(self, spec, from_job, options, dry_run=dry_run)
+
+    def command(
+        self,
+        argv: Sequence[str | os.PathLike[str]],
+        *,
+        items: Iterable[Any] | None = None,
+        count: int | None = None,
+        cwd: str | os.PathLike[str] = "",
+        stdin: str | bytes | os.PathLike[str] | None = None,
+        result: str = "",
+        **options: Unpack[TaskOptions],
+    ) -> Job[Any]:
+        """Start a job that runs a program once, `count` times, or once for each item.
+
+        Example::
+
+            client.command(["gzip", "{item}"], items=["a.log", "b.log"], retries=2).result()
+
+        Args:
+            argv: The program and its arguments. `{index}` and `{item}` are replaced by the index and the item of the
+                task, here and in the values of `env` and in `cwd`.
+            items: Strings, or values that are inserted as JSON.
+            count: Number of tasks, instead of `items`. Default: 1.
+            cwd: Directory in which tasks start. Default: the current directory if the executor has it, otherwise an
+                empty directory.
+            stdin: What each task reads: text, bytes, or the `pathlib.Path` of a file on this machine. `{index}` and
+                `{item}` are replaced in text and in the path. Default: nothing.
+            result: With "stdout", the result of a task is its output: a string, or bytes if it is not UTF-8. Default:
+                the result is None.
+            options: The options of calls and of jobs.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
+            AlreadyExists: Another job has the same id.
+            ResourceExhausted: A quota of the project is reached.
+        """
+        return starting.start_command(self, argv, items, count, cwd, stdin, result, options)
 
     def as_completed(
         self, jobs: Iterable[JobHandle], timeout_s: float | None = None

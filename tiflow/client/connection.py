@@ -51,7 +51,7 @@ class Cluster:
     def __init__(self, client: Client, resources: ExitStack, *, is_local: bool) -> None:
         self.client = client  #: for everything else, such as jobs and schedules
         self.is_local = is_local  #: whether the cluster was started for this process, and stops with `close`
-        self.runner = ClusterRunner(self._send)
+        self.runner = ClusterRunner(client, self._send)
         self._resources = resources
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first

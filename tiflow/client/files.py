@@ -1,8 +1,8 @@
 """The output files of tasks, which are kept on the executors that ran them."""
 
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiflow.errors import InvalidArgument, Unavailable
@@ -12,7 +12,7 @@ from tiflow.views.records import Ended, ExecutorInfo, JobInfo
 
 @dataclass(frozen=True)
 class TaskFile:
-    """An output file of a task. `Client.files` lists them, and `Client.read_file` reads one."""
+    """An output file of a task. `Job.files` lists them."""
 
     group: str  #: name of the task's group
     index: int  #: index of the task
@@ -22,6 +22,16 @@ class TaskFile:
     executor: str  #: name of the executor that has the file
     address: str  #: address of that executor
     job_uid: int  #: unique number of the job's submission
+    _channels: ExecutorChannels = field(compare=False, repr=False)
+
+    def read(self) -> Iterator[bytes]:
+        """Yield the content of the file, in parts. Raises NotFound or Unavailable."""
+        from tiflow.rpc.tiflow_pb2 import FetchRequest  # most commands do not need protobuf
+
+        request = FetchRequest(
+            job_uid=self.job_uid, group=self.group, index=self.index, attempt=self.attempt, file=self.name
+        )
+        return self._channels.read(self.address, request)
 
     def path_below(self, directory: Path, *, alone: bool) -> Path:
         """Return the path for saving the file below a directory.
@@ -68,6 +78,7 @@ def list_files(
                 executor=executor.name,
                 address=executor.address,
                 job_uid=job.uid,
+                _channels=channels,
             )
             for file in found
         ]

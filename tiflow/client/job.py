@@ -3,11 +3,9 @@
 import math
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
-from concurrent.futures import Future
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from msgspec import json
@@ -15,18 +13,19 @@ from msgspec.structs import asdict, replace
 
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
+from tiflow.base.values import parse_duration_ms
 from tiflow.client.base import BaseClient
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
-from tiflow.client.job_results import JobReader, Results, awaited
+from tiflow.client.job_results import JobReader, Results
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.options import in_project
 from tiflow.client.results import Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from tiflow.base.values import parse_duration_ms
+from tiflow.python.future import Future
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
@@ -35,7 +34,7 @@ from tiflow.spec.parse import master_work
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
-from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, JobUpdate, MemberReply, TaskInfo
+from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
@@ -178,7 +177,11 @@ class Job(Generic[R_co]):
         return future
 
     def __await__(self) -> Generator[Any, None, R_co]:
-        return awaited(self.as_future()).__await__()
+        future = self.as_future()
+        try:
+            return (yield from future.__await__())
+        finally:
+            future.cancel()
 
     # ---- reading
 
@@ -434,7 +437,9 @@ class Job(Generic[R_co]):
             InvalidArgument: The name or the value is invalid.
         """
         if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
-            raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
+            raise InvalidArgument(
+                f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters"
+            )
         try:
             data = calls.encode(value)
         except Exception as error:  # a user's __reduce__ may raise anything

@@ -2,8 +2,7 @@
 
 import threading
 from collections.abc import Callable, Generator, Iterator
-from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from tiflow.base.startup import Deferred
@@ -14,6 +13,7 @@ from tiflow.client.job_waiter import resolve
 from tiflow.client.results import Collector, Result
 from tiflow.errors import Canceled, NotFound, TaskFailed
 from tiflow.python.encoding import decode_plain
+from tiflow.python.future import Future
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.views.records import JobInfo, JobUpdate
@@ -132,7 +132,7 @@ class Results(Generic[T]):
         # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
         threading.Thread(target=resolve, args=(future, self._next), name="tiflow-results", daemon=True).start()
         try:
-            found = await awaited(future)
+            found = await future
         except asyncio.CancelledError:
             self._reader.is_abandoned = True
             raise
@@ -145,22 +145,3 @@ class Results(Generic[T]):
         for item in self._items:
             return [item]
         return []
-
-
-async def awaited(future: Future[T]) -> T:
-    """Wait for a future in an event loop, and cancel it if the coroutine is canceled.
-
-    Unlike `asyncio.wrap_future`, this raises `Canceled` as it is, which would otherwise cancel the coroutine.
-    """
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
-
-    def wake(_: Future[T]) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(done.set)
-
-    future.add_done_callback(wake)
-    try:
-        await done.wait()
-    finally:
-        future.cancel()
-    return future.result()

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import ClusterMethods
+from tiflow.client.base import BaseClient
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
@@ -52,8 +53,6 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
-    from tiflow.client.shipping.blobs import Blobs
-    from tiflow.client.shipping.uploads import Upload
     from tiflow.python import calls, hints
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need them
@@ -67,7 +66,7 @@ MEMBERS_POLL_S = 0.5  #: longest pause of a wait that shows the progress of a lo
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 
-class JobMethods(ClusterMethods):
+class JobMethods(ClusterMethods, BaseClient):
     """A part of `Client`, which sets the attributes."""
 
     _executors: ExecutorChannels
@@ -257,20 +256,6 @@ class JobMethods(ClusterMethods):
         spec = in_project(replace(new, id=id), "", self._masters.project)
         with shipping.shipped(spec, self._new_upload(spec.project)) as spec:
             return self._masters.call(api.UpdateJob(spec))
-
-    @property
-    def _blobs(self) -> "Blobs":
-        from tiflow.client.shipping.blobs import Blobs  # most commands do not need it
-
-        if "_own_blobs" not in vars(self):
-            vars(self).setdefault("_own_blobs", Blobs(self._masters, self._executors))  # the first thread wins
-        blobs: Blobs = vars(self)["_own_blobs"]
-        return blobs
-
-    def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
-        from tiflow.client.shipping.uploads import Upload
-
-        return Upload(self._blobs, project, dry_run=dry_run)
 
     def delete(self, id: str, *, uid: int = 0) -> None:
         """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended.
@@ -483,7 +468,7 @@ class JobMethods(ClusterMethods):
             since_ms=round(since_s * 1_000),
             timestamps=timestamps,
         )
-        return read_logs(self, self._executors, id, request)
+        return read_logs(self._masters, self._executors, id, request)
 
     def files(self, id: str) -> FileList:
         """List the files that were kept for a job, as selected by its `outputs`. Raises NotFound.
@@ -495,10 +480,7 @@ class JobMethods(ClusterMethods):
 
     def read_file(self, file: TaskFile) -> Iterator[bytes]:
         """Yield the content of a file from `files`, in parts. Raises NotFound or Unavailable."""
-        request = pb.FetchRequest(
-            job_uid=file.job_uid, group=file.group, index=file.index, attempt=file.attempt, file=file.name
-        )
-        return self._executors.read(file.address, request)
+        return file.read()
 
     def ask(self, id: str, path: str, *, post: object = None) -> MemberReply:
         """Send a GET or POST request to a member of a long-running job, and return its answer.

@@ -11,12 +11,14 @@ from msgspec import Struct
 
 from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
+from tiflow.rpc import api
 from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
+from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import Canceled, ExecutorChannels
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import TaskInfo
 
 if TYPE_CHECKING:
-    from tiflow.client.jobs import JobMethods
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need it
     pb = Deferred("tiflow.rpc.tiflow_pb2")
@@ -33,13 +35,15 @@ class LogChunk(Struct, frozen=True):
     at_ms: int | None = None  #: when it was written, if `timestamps` were requested; None if unknown
 
 
-def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: pb.LogsRequest) -> Iterator[LogChunk]:
+def read_logs(
+    masters: MasterChannel, channels: ExecutorChannels, id: str, request: pb.LogsRequest
+) -> Iterator[LogChunk]:
     """Yield the output of a task of job `id`. Raises NotFound if there is none, or Unavailable."""
     rests: dict[str, pb.LogsRequest] = {}  #: uid of an executor → request for what was not yielded yet
     while True:
-        task = _task(client, id, request)
+        task = _task(masters, id, request)
         unanswered: Unavailable | None = None
-        for executor in alive_first(client.executors(), task.executor if task is not None else ""):
+        for executor in alive_first(masters.call(api.ListExecutors()), task.executor if task is not None else ""):
             rest = rests.setdefault(executor.uid, copy(request))
             if not rest.offsets:
                 rest.attempt = request.attempt or latest_attempt(task)
@@ -56,13 +60,17 @@ def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: 
                     unanswered = error
                 if log_holder(task, request.attempt) == executor.name:
                     break  # others can only have older attempts
-        if not request.follow or _has_ended(task, request.attempt) or client.get(id).ended:
+        if (
+            not request.follow
+            or _has_ended(task, request.attempt)
+            or masters.call(api.GetJob(id, uid=request.job_uid)).ended
+        ):
             if unanswered is not None:
                 raise unanswered
-            gone = [executor.name for executor in client.executors() if executor.state == "gone"]
+            gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
             raise NotFound(
                 f"task {request.index} of group {request.group} of job {id} has no output: "
-                f"{why_no_output(_task(client, id, request), request.attempt, gone)}"
+                f"{why_no_output(_task(masters, id, request), request.attempt, gone)}"
             )
         time.sleep(POLL_S)
 
@@ -71,6 +79,6 @@ def _has_ended(task: TaskInfo | None, attempt: int) -> bool:
     return task is not None and (task.state in ("succeeded", "failed") or 0 < attempt < task.attempt)
 
 
-def _task(client: JobMethods, id: str, request: pb.LogsRequest) -> TaskInfo | None:
-    tasks = client.tasks(id, group=request.group, start=request.index, limit=1)
+def _task(masters: MasterChannel, id: str, request: pb.LogsRequest) -> TaskInfo | None:
+    tasks = masters.call(api.ListTasks(id, request.group, request.index, 1, own_task(), uid=request.job_uid))
     return next((task for task in tasks if task.index == request.index), None)

@@ -9,6 +9,7 @@ from tiflow.client.connection import cluster as cluster
 from tiflow.client.connection import put as put
 from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
+from tiflow.client.job import Job as Job
 from tiflow.client.job_list import JobList as JobList
 from tiflow.client.logs import LogChunk as LogChunk
 from tiflow.client.options import JobOptions as JobOptions
@@ -17,6 +18,7 @@ from tiflow.client.options import TaskOptions as TaskOptions
 from tiflow.client.results import Result as Result
 from tiflow.client.shipping.refs import Handle as Handle
 from tiflow.errors import AlreadyExists as AlreadyExists
+from tiflow.errors import Canceled as Canceled
 from tiflow.errors import FailedPrecondition as FailedPrecondition
 from tiflow.errors import Internal as Internal
 from tiflow.errors import InvalidArgument as InvalidArgument
@@ -24,6 +26,7 @@ from tiflow.errors import NotFound as NotFound
 from tiflow.errors import OutcomeUnknown as OutcomeUnknown
 from tiflow.errors import PermissionDenied as PermissionDenied
 from tiflow.errors import Rejected as Rejected
+from tiflow.errors import RemoteError as RemoteError
 from tiflow.errors import ResourceExhausted as ResourceExhausted
 from tiflow.errors import TaskFailed as TaskFailed
 from tiflow.errors import TaskStopped as TaskStopped

@@ -1,6 +1,7 @@
 """Starts jobs: calls, maps, commands and job files. A job is on a majority of the masters' disks when it is returned."""
 
 import os
+import pkgutil
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from pathlib import Path
@@ -30,7 +31,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file, sources
 from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
-from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Python, Work
+from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.names import project_in
 from tiflow.views.records import JobInfo
 
@@ -43,44 +44,50 @@ def start_call(
     options: Mapping[str, Any],
 ) -> Job[Any]:
     """Start a job that makes one call. The function may be a name, "module:function"."""
-    return _start_python(client, function, [[*args, dict(kwargs)]], "call", options)
+    return _start_python(client, _unpacking(function), [[list(args), dict(kwargs)]], options, is_call=True)
 
 
 def start_map(
     client: BaseClient,
     function: str | Callable[..., Any],
     iterables: Sequence[Iterable[Any]],
+    kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
 ) -> Job[list[Any]]:
     """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
-    if not iterables:
-        raise TypeError("start_map needs at least one iterable, as in fetch.start_map(urls)")
     for items in iterables:
         if isinstance(items, str | bytes):
             raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-    if len(iterables) == 1:
-        return _start_python(client, function, iterables[0], "item", options)
-    rows: Iterable[list[Any]] = map(list, zip(*iterables, strict=True))  # tuples would have to be pickled
+    if len(iterables) == 1 and not kwargs:
+        return _start_python(client, function, iterables[0], options, is_call=False)
+    rows: Iterable[Any] = ([list(args), dict(kwargs)] for args in zip(*iterables, strict=True))
     if all(isinstance(items, Sized) for items in iterables):
         rows = list(rows)
-    return _start_python(client, function, rows, "args", options)
+    return _start_python(client, _unpacking(function), rows, options, is_call=False)
+
+
+def _unpacking(function: str | Callable[..., Any]) -> Callable[[Any], Any]:
+    def call(item: Any) -> Any:
+        found = pkgutil.resolve_name(function) if isinstance(function, str) else function
+        return found(*item[0], **item[1])
+
+    return call
 
 
 def _start_python(
     client: BaseClient,
     function: str | Callable[..., Any],
     items: Iterable[Any],
-    arguments: str,
     options: Mapping[str, Any],
+    *,
+    is_call: bool,
 ) -> Job[Any]:
     given = checked(options, TaskOptions)
     submission.check_imported()
     with upload_for(client, given) as upload:
         work, blocks, attachments = submission.python_work(function, items, None, upload)
-        work = replace(work, arguments=arguments)
-        return _start_group(
-            client, work, given, upload, count=items_count(blocks), items=blocks, attachments=attachments
-        )
+        group = _group(work, given, count=items_count(blocks), items=blocks, attachments=attachments)
+        return ship_and_submit(client, job_spec((group,), given, is_call=is_call), upload)
 
 
 def start_command(
@@ -114,13 +121,13 @@ def start_command(
     submission.check_imported()
     if stdin is not None:
         given["stdin"] = stdin
-    return _start_group(client, work, given, upload_for(client, given), count=count, items=blocks)
+    group = _group(work, given, count=count, items=blocks)
+    return ship_and_submit(client, job_spec((group,), given), upload_for(client, given))
 
 
-def _start_group(client: BaseClient, work: Work, options: dict[str, Any], upload: Upload, **fields: Any) -> Job[Any]:
+def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:
     name = options.get("name", "main")
-    group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
-    return ship_and_submit(client, in_project(job_spec((group,), options), upload.project, ""), upload)
+    return group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
 
 
 def start_spec(
@@ -175,7 +182,7 @@ def ship_and_submit(client: BaseClient, spec: JobSpec, upload: Upload, from_job:
         if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
             # without an executor that can load its pickles, the job would wait forever
             client._has_same_python = submission.usable_slots(client._masters, group.selectors) > 0
-    with ship.shipped(spec, upload, spec.id or "any") as spec:
+    with ship.shipped(replace(spec, project=upload.project), upload, spec.id or "any") as spec:
 
         def request(id: str, token: str, at_ms: int) -> api.Request[JobInfo]:
             if from_job:

@@ -6,10 +6,10 @@ import pkgutil
 from importlib import import_module
 from pathlib import Path
 
+import tiflow.aio
 from shop.prices import price
 
 import tiflow
-import tiflow.aio
 import tiflow.client
 
 

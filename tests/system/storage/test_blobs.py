@@ -12,9 +12,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import tiflow.aio
 
 import tiflow
-import tiflow.aio
 from tests.support import stores
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.spec.model import Attachment, Command, GroupSpec, JobSpec

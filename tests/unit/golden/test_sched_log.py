@@ -483,7 +483,7 @@ class Recorder:
     def use_pool(self, step: int) -> None:
         """Add groups, cancel some of their tasks, and drop them. The pool is sealed, or fails without its client."""
         if step % 20 == 0:
-            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, on_lost_result="fail")
+            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, on_lost_result="fail", is_call=True)
             self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
         job = self.machine.state.jobs.get(f"pool-{step // 20 * 20}")
         if job is None:

@@ -7,6 +7,7 @@ from contextlib import closing
 from msgspec.structs import replace
 
 from tiflow.base.values import split_commas
+from tiflow.client.admin.audit import Audit
 from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
@@ -247,3 +248,11 @@ class ClusterMethods:
                 with self._masters.only(master.address, self._masters.timeout_s) as channel:
                     indexes[master.address] = channel.call(api.RaftSnapshot())
         return indexes
+
+
+class Admin(ClusterMethods):
+    """The masters and the executors of a cluster: `client.admin`."""
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+        self.audit = Audit(masters)  #: who has done what; see `Audit`

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
+from tiflow.client import starting
 from tiflow.client.calls.call_options import pool_options, retry_on_of
+from tiflow.client.client import Client
 from tiflow.errors import FailedPrecondition
 from tiflow.python.calls import call_with_retries
 from tiflow.python.runner import Arguments, Function, callable_of
@@ -15,7 +17,8 @@ from tiflow.python.runner import Arguments, Function, callable_of
 class ClusterRunner:
     """Sends the calls of a client to its cluster. See `Runner`."""
 
-    def __init__(self, send: Callable[..., list[Any]]) -> None:
+    def __init__(self, client: Client, send: Callable[..., list[Any]]) -> None:
+        self._client = client
         self._send = send
 
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -38,10 +41,10 @@ class ClusterRunner:
         return futures
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        raise NotImplementedError
+        return starting.start_call(self._client, function.target, args, kwargs, _start_options(function))
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
-        raise NotImplementedError
+        return starting.start_map(self._client, function.target, iterables, kwargs, _start_options(function))
 
     def completed(
         self, futures: Sequence[standard.Future[Any]], timeout_s: float | None, *, needs_all: bool = False
@@ -55,4 +58,8 @@ class ClusterRunner:
         raise FailedPrecondition("only a workflow that runs on the cluster receives signals; start it with `start`")
 
     def put(self, value: object, project: str) -> Any:
-        raise NotImplementedError
+        return self._client.put(value, project=project)
+
+
+def _start_options(function: Function) -> dict[str, Any]:
+    return pool_options(function.explicit_options)
