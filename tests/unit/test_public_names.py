@@ -10,7 +10,7 @@ import tiflow.framework
 from tiflow.client import public
 
 ROOT = Path(__file__).parents[2]
-PUBLIC = {"tiflow", "tiflow.aio", "tiflow.cli.plugin", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.cli.plugin", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
 
 
 def test_all_contains_exactly_the_names_that_can_be_imported():

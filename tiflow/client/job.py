@@ -136,10 +136,7 @@ class Job(Generic[R_co]):
         """
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         deadline_s = time.monotonic() + timeout_s
-        if progress:
-            job = self._show_progress(deadline_s)
-        else:
-            job = self._wait_until(deadline_s)
+        job = self._show_progress(deadline_s) if progress else self._wait_until(deadline_s)
         if not job.ended:
             raise TimeoutError(f"job {self.id} is still {job.state} after {timeout_s:g} s{how_far(job)}")
         return job

@@ -1,4 +1,4 @@
-"""Starts jobs: calls, maps, commands and job files. A job is on a majority of the masters' disks when it is returned."""
+"""Starts jobs: calls, maps, commands and job files. A returned job is on a majority of the masters' disks."""
 
 import os
 import pkgutil
@@ -117,11 +117,11 @@ def start_command(
         count = items_count(blocks)
     elif count is None:
         count = 1
-    work = job_file.command(argv, variables, os.fspath(cwd), result, submission.current_directory())
+    work = job_file.command(argv, os.fspath(cwd), result, submission.current_directory())
     submission.check_imported()
     if stdin is not None:
         given["stdin"] = stdin
-    group = _group(work, given, count=count, items=blocks)
+    group = _group(work, given, count=count, items=blocks, env=dict(variables))
     return ship_and_submit(client, job_spec((group,), given), upload_for(client, given))
 
 

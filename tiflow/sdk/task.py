@@ -4,12 +4,15 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent import futures as standard
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tiflow.client.calls.call_options import CallOptions, pool_options
 from tiflow.python.future import Future
 from tiflow.python.runner import Function, Runner
 from tiflow.sdk.runners import current_runner, replay_runner
+
+if TYPE_CHECKING:
+    from tiflow.client.job import Job
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -71,7 +74,11 @@ class Task(Function, Generic[P, R]):
             return FutureList(self._runner().submit(self, list(calls)))
         return FutureList(self._runner().submit(self, calls))
 
-    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    @overload
+    def start(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
+    @overload
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
+    def start(self, /, *args: Any, **kwargs: Any) -> Any:
         """Start a job that makes this call, and return the `Job`. The job does not need this process.
 
         A majority of the masters has the job on disk when this method returns.
@@ -83,12 +90,22 @@ class Task(Function, Generic[P, R]):
         """
         return self._runner().start(self, args, kwargs)
 
-    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    @overload
+    async def astart(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
+    @overload
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
+    async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
         import asyncio  # most worker processes never need it
 
-        return await asyncio.to_thread(self._runner().start, self, args, kwargs)
+        return await asyncio.to_thread(self.start, *args, **kwargs)  # connecting may block, too
 
+    @overload
+    def start_map(
+        self: "Task[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
+    ) -> "Job[list[V]]": ...
+    @overload
+    def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "Job[list[R]]": ...
     def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
         """Start a job that makes a call for each item of the iterables, and return the `Job`.
 

@@ -6,7 +6,6 @@ import pkgutil
 from importlib import import_module
 from pathlib import Path
 
-import tiflow.aio
 from shop.prices import price
 
 import tiflow
@@ -25,8 +24,7 @@ def double(value):
 
 
 async def with_asyncio():
-    async with tiflow.aio.Client() as client:
-        return len(await client.executors())
+    return await (await double.astart(1))
 
 
 def refusal(function, *args, **options) -> str:
@@ -63,7 +61,7 @@ with tiflow.cluster() as cluster:
     client.schedules.delete("nightly")
     assert job.id in [one.id for one in client.list()]
     assert client.diagnose().findings
-    assert asyncio.run(with_asyncio()) == 1
+    assert asyncio.run(with_asyncio()) == 2
 
 for name in [name for name in os.environ if name.startswith("TIFLOW_")]:
     del os.environ[name]

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import tiflow.aio
 
 import tiflow
 from tests.support import stores
@@ -161,13 +160,10 @@ def test_a_large_exception_of_an_input_is_passed_on(client: tiflow.Client):
         assert type(dependent.exception(LONG_S)) is ValueError
 
 
-async def test_calls_can_be_chained_in_asyncio(cluster: Cluster):
-    async with (
-        tiflow.aio.Client(cluster.master_addrs, **cluster._tls_paths()) as client,
-        await client.executor() as pool,
-    ):
-        shared = asyncio.create_task(pool.submit(abs, -3))
-        assert await pool.submit(pow, pool.submit(sum, asyncio.gather(shared, shared)), exp=shared) == 216
+async def test_calls_can_be_chained_in_asyncio(client: tiflow.Client):
+    with client.executor() as pool:
+        shared: Any = asyncio.wrap_future(pool.submit(abs, -3))
+        assert await asyncio.wrap_future(pool.submit(pow, pool.submit(sum, asyncio.gather(shared, shared)), exp=shared)) == 216
 
 
 async def test_awaiting_a_left_result_that_cannot_be_loaded_raises(client: tiflow.Client):

@@ -1,0 +1,123 @@
+"""`Job`: it is bound to one job, knows the shape of its result, and can be awaited."""
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import tiflow
+from tests.support.calls import start, start_map
+from tests.support.cluster import Cluster, eventually
+from tiflow.errors import NotFound
+
+NOWHERE = ["nowhere"]
+FAKE: dict[str, Any] = {"type": "fake", "selectors": NOWHERE}
+OPERATIONS: dict[str, Callable[[tiflow.Job[Any]], object]] = {
+    "info": lambda job: job.info(details=True),
+    "wait": lambda job: job.wait(),
+    "wait with a timeout": lambda job: job.wait(0),
+    "result": lambda job: job.result(),
+    "results": lambda job: list(job.results()),
+    "future": lambda job: job.as_future().result(),
+    "tasks": lambda job: job.tasks(),
+    "logs": lambda job: list(job.logs()),
+    "files": lambda job: job.files(),
+    "history": lambda job: job.history(),
+    "signal": lambda job: job.signal("go"),
+    "ask": lambda job: job.ask("status"),
+    "retry": lambda job: job.retry(),
+    "pause": lambda job: job.pause(),
+    "resume": lambda job: job.resume(),
+    "cancel": lambda job: job.cancel(),
+    "delete": lambda job: job.delete(),
+}
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[tiflow.Client]:
+    with cluster.client() as client:
+        yield client
+
+
+def test_a_deleted_job_is_not_confused_with_a_newer_one_that_has_its_id(client: tiflow.Client):
+    old = client.start(FAKE, id="nightly")
+    spec = old.info(spec=True).spec
+    assert spec is not None
+    old.cancel()
+    old.wait()
+    old.delete()
+    new = client.start(FAKE, id="nightly")
+    before = new.info()
+
+    for name, operation in (OPERATIONS | {"update": lambda job: job.update(spec)}).items():
+        with pytest.raises(NotFound, match="deleted"):
+            operation(old)
+            pytest.fail(f"{name} has reached the newer job")
+    assert new.info().revision == before.revision
+    assert old != new == client.job("nightly")
+
+
+def test_any_process_knows_whether_the_result_is_a_value_or_a_list(client: tiflow.Client):
+    echo = ["echo", "-n", "a"]
+    expected = {
+        start(client, abs, -1): 1,
+        start(client, "builtins:divmod", 7, 2): (3, 1),
+        start(client, list): [],
+        start_map(client, abs, [-1]): [1],
+        start_map(client, abs, []): [],
+        start_map(client, pow, [2, 3], iter([3, 2])): [8, 9],
+        client.command(echo, result="stdout"): "a",
+        client.command(echo, result="stdout", items=["x"]): ["a"],
+        client.command(["true"], count=2): [None, None],
+    }
+    assert [client.job(job.id).result() for job in expected] == list(expected.values())
+
+
+def test_a_wait_that_times_out_changes_nothing(client: tiflow.Client):
+    job = client.command(["true"], selectors=NOWHERE)
+    for timeout in (0, 0.01, "10ms", timedelta(milliseconds=10)):
+        with pytest.raises(TimeoutError, match="is still waiting"):
+            job.result(timeout)
+    job.cancel()
+    with pytest.raises(tiflow.Canceled):
+        job.result(timeout=0)
+
+
+async def test_results_are_read_without_blocking_the_loop(client: tiflow.Client):
+    job = start_map(client, int, ["1", "x"], selectors=NOWHERE)
+    waits = [asyncio.ensure_future(one) for one in (job, anext(job.results()))]
+    await asyncio.sleep(0)
+    for wait in waits:
+        wait.cancel()
+    await asyncio.wait(waits)
+    assert job.info().state == "waiting"
+
+    values = [value async for value in start_map(client, int, ["1", "x"]).results(return_exceptions=True)]
+    assert values[0] == 1
+    assert "invalid literal" in str(values[1])
+
+
+@pytest.mark.tier(2)
+async def test_a_thousand_waits_need_no_thread_each(client: tiflow.Client):
+    jobs = [client.command(["true"], selectors=NOWHERE) for _ in range(50)]
+    threads = threading.active_count()
+    waits = asyncio.gather(*(asyncio.ensure_future(job) for job in jobs * 20), return_exceptions=True)
+    assert await start(client, abs, -1) == 1
+    assert threading.active_count() < threads + 10
+    for job in jobs:
+        job.cancel()
+    assert {type(error) for error in await waits} == {tiflow.Canceled}
+
+
+def test_a_notebook_shows_progress_and_errors(client: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
+    shown = [""]
+    output = SimpleNamespace(update=lambda view, raw: shown.append(view["text/html"]))
+    monkeypatch.setitem(sys.modules, "IPython.display", SimpleNamespace(display=lambda view, **options: output))
+    start_map(client, "builtins:int", ["1", "<script>"])._ipython_display_()
+    eventually(lambda: '<progress value="2" max="2">' in shown[-1])
+    assert "&lt;script&gt;" in shown[-1]
