@@ -17,25 +17,25 @@ from tiflow.errors import NotFound
 
 NOWHERE = ["nowhere"]
 FAKE: dict[str, Any] = {"type": "fake", "selectors": NOWHERE}
-OPERATIONS: dict[str, Callable[[tiflow.Job[Any]], object]] = {
-    "info": lambda job: job.info(details=True),
-    "wait": lambda job: job.wait(),
-    "wait with a timeout": lambda job: job.wait(0),
-    "result": lambda job: job.result(),
-    "results": lambda job: list(job.results()),
-    "future": lambda job: job.as_future().result(),
-    "tasks": lambda job: job.tasks(),
-    "logs": lambda job: list(job.logs()),
-    "files": lambda job: job.files(),
-    "history": lambda job: job.history(),
-    "signal": lambda job: job.signal("go"),
-    "ask": lambda job: job.ask("status"),
-    "retry": lambda job: job.retry(),
-    "pause": lambda job: job.pause(),
-    "resume": lambda job: job.resume(),
-    "cancel": lambda job: job.cancel(),
-    "delete": lambda job: job.delete(),
-}
+OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
+    lambda job: job.info(details=True),
+    lambda job: job.wait(),
+    lambda job: job.wait(0),
+    lambda job: job.result(),
+    lambda job: list(job.results()),
+    lambda job: job.as_future().result(),
+    lambda job: job.tasks(),
+    lambda job: list(job.logs()),
+    lambda job: job.files(),
+    lambda job: job.history(),
+    lambda job: job.signal("go"),
+    lambda job: job.ask("status"),
+    lambda job: job.retry(),
+    lambda job: job.pause(),
+    lambda job: job.resume(),
+    lambda job: job.cancel(),
+    lambda job: job.delete(),
+]
 
 
 @pytest.fixture
@@ -54,10 +54,9 @@ def test_a_deleted_job_is_not_confused_with_a_newer_one_that_has_its_id(client: 
     new = client.start(FAKE, id="nightly")
     before = new.info()
 
-    for name, operation in (OPERATIONS | {"update": lambda job: job.update(spec)}).items():
+    for operation in (*OPERATIONS, lambda job: job.update(spec)):
         with pytest.raises(NotFound, match="deleted"):
             operation(old)
-            pytest.fail(f"{name} has reached the newer job")
     assert new.info().revision == before.revision
     assert old != new == client.job("nightly")
 

@@ -130,7 +130,7 @@ class Results(Generic[T]):
     async def __anext__(self) -> T:
         future: Future[list[T]] = Future()
         # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
-        threading.Thread(target=resolve, args=(future, self._next), name="tiflow-results", daemon=True).start()
+        threading.Thread(target=resolve, args=([future], self._next), name="tiflow-results", daemon=True).start()
         try:
             found = await future
         except asyncio.CancelledError:

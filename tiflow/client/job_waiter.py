@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
@@ -47,13 +47,10 @@ class JobWaiter:
         while request := self._next_request():
             try:
                 for job in self._masters.call(request):
-                    for future, wait in self._take(job.uid).items():
-                        _read_in(readers, future, wait.read)
+                    _read_in(readers, self._take(job.uid))
             except Exception as error:  # noqa: BLE001  nobody else would end the futures
                 for uid in request.uids:
-                    for future in self._take(uid):
-                        with suppress(InvalidStateError):  # it was canceled
-                            future.set_exception(error)
+                    _fail(self._take(uid), error)
         readers.shutdown(wait=False)
 
     def _next_request(self) -> api.WaitJobs | None:
@@ -79,19 +76,28 @@ class JobWaiter:
             return self._waits.pop(uid, {})
 
 
-def _read_in(readers: ThreadPoolExecutor, future: Future[Any], read: Callable[[], Any]) -> None:
+def _read_in(readers: ThreadPoolExecutor, waits: dict[Future[Any], _Wait]) -> None:
+    """Read the result of a job once, for all of its futures."""
+    read = next(iter(waits.values())).read
     try:
-        readers.submit(resolve, future, read)
-    except RuntimeError:  # the program is ending, and its exit functions wait for the future
-        resolve(future, read)
+        readers.submit(resolve, waits, read)
+    except RuntimeError:  # the program is ending, and its exit functions wait for the futures
+        resolve(waits, read)
 
 
-def resolve(future: Future[Any], read: Callable[[], Any]) -> None:
-    """Give a future the value or the exception of `read`, unless the future is canceled."""
-    with suppress(InvalidStateError):
-        try:
-            value = read()
-        except BaseException as error:  # noqa: BLE001  a task may raise anything
-            future.set_exception(error)
-        else:
+def resolve(futures: Iterable[Future[Any]], read: Callable[[], Any]) -> None:
+    """Give the value or the exception of `read` to the futures that are not canceled."""
+    try:
+        value = read()
+    except BaseException as error:  # noqa: BLE001  a task may raise anything
+        _fail(futures, error)
+        return
+    for future in futures:
+        with suppress(InvalidStateError):
             future.set_result(value)
+
+
+def _fail(futures: Iterable[Future[Any]], error: BaseException) -> None:
+    for future in futures:
+        with suppress(InvalidStateError):  # it was canceled
+            future.set_exception(error)

@@ -162,8 +162,11 @@ def test_a_large_exception_of_an_input_is_passed_on(client: tiflow.Client):
 
 async def test_calls_can_be_chained_in_asyncio(client: tiflow.Client):
     with client.executor() as pool:
-        shared: Any = asyncio.wrap_future(pool.submit(abs, -3))
-        assert await asyncio.wrap_future(pool.submit(pow, pool.submit(sum, asyncio.gather(shared, shared)), exp=shared)) == 216
+        shared = asyncio.wrap_future(pool.submit(abs, -3))
+        assert (
+            await asyncio.wrap_future(pool.submit(pow, pool.submit(sum, asyncio.gather(shared, shared)), exp=shared))
+            == 216
+        )
 
 
 async def test_awaiting_a_left_result_that_cannot_be_loaded_raises(client: tiflow.Client):
