@@ -220,6 +220,11 @@ class TaskFailed(Exception):
         return f"task {self.index} of group {self.group} of job {self.job_id}: {error} (its log: `{log}`)"
 
 
+class RemoteError(Exception):
+    """A call has raised an exception whose type cannot be loaded in this process, for example because only the task
+    has its package. The message is the name of that type and its message, and the cause is the remote traceback."""
+
+
 class TaskStopped(SystemExit):
     """Raised inside a task's function when the task must stop: it was canceled, exceeded its timeout, or its executor
     is being drained.

@@ -394,9 +394,7 @@ class Client(JobMethods):
     ) -> Generator[T, None, None]:
         if not callable(function):
             raise InvalidArgument(f"function = {function!r:.80}: must be a function; run_python also accepts a name")
-        job = self.run_python(
-            submission.unpacking(function), map(list, rows), **options
-        )  # tuples would have to be pickled
+        job = self.run_python(function, (submission.Arguments(row, {}) for row in rows), **options)
         return (result.value for result in job.results())
 
     def run_python(

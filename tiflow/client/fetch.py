@@ -55,6 +55,7 @@ class Kept:
     sha256: str
     url: str = ""  #: chosen by the task, so it is only compared and never opened
     is_blob: bool = False  #: whether other machines have copies
+    error: str = ""  #: why the task has failed, if this is its exception
 
     @classmethod
     def of(cls, row: Ended, index: int, kept: KeptResult) -> Kept:
@@ -70,6 +71,7 @@ class Kept:
             sha256=kept.sha256,
             url=kept.url,
             is_blob=kept.is_blob,
+            error=row.error,
         )
 
 
@@ -249,6 +251,8 @@ class Fetcher:
 
     def _rerun(self, kept: Kept, problem: str, *, missing: bool, others_from: int | None = None) -> str | None:
         """Ask the masters to run the task again. Return None if it will, and otherwise the error for the reader."""
+        if kept.error:
+            return problem
         if self.job_has_ended and not self._is_retry:
             return with_rerun_remedy(problem, self._job_id)
         request = api.RerunLost(self._job_id, self._uid, kept.row, kept.index, missing, others_from, self._is_retry)

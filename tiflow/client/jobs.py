@@ -615,7 +615,7 @@ class JobMethods(ClusterMethods):
             if step.outcome and step.outcome.error and job.state == "failed":
                 data: Any = step.outcome.data
                 data = data if isinstance(data, bytes) else self._blobs.read(job.project, data)
-                return calls.value_of(data)
+                return calls.decode(data)
         raise TaskFailed(job.error or "canceled", id, MASTER_GROUP, 0)
 
     def _read_result(self, job: JobInfo, row: Ended) -> bytes:

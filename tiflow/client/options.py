@@ -17,7 +17,6 @@ from tiflow.python import running, versions
 from tiflow.spec.env_option import parse_env
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
-    Call,
     Command,
     Files,
     GroupSpec,
@@ -199,7 +198,7 @@ def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any)
 
 
 def _files(options: Mapping[str, Any], work: Work) -> Files | None:
-    if running.working_dir and isinstance(work, Python | Call):
+    if running.working_dir and isinstance(work, Python):
         options = {"working_dir": running.working_dir, **options}
     if options.keys().isdisjoint(("working_dir", "inputs", "stdin")):
         return None
@@ -237,7 +236,7 @@ def _text(path: Any) -> Any:
 def _with_packages(fields: dict[str, Any], work: Work, env: Any) -> dict[str, Any]:
     if isinstance(env, Mapping) and not isinstance(work, Command):
         raise InvalidArgument('env: only commands have environment variables; for packages, write ["numpy==2.*"]')
-    if env is None and running.inherited and isinstance(work, Python | Call):
+    if env is None and running.inherited and isinstance(work, Python):
         packages, files = running.inherited
         return fields | {"packages": packages, "attachments": (*fields.get("attachments", ()), *files)}
     return fields if env is None else fields | {"packages": parse_env(env, os.getcwd())}

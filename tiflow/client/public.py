@@ -23,6 +23,7 @@ from tiflow.errors import NotFound as NotFound
 from tiflow.errors import OutcomeUnknown as OutcomeUnknown
 from tiflow.errors import PermissionDenied as PermissionDenied
 from tiflow.errors import Rejected as Rejected
+from tiflow.errors import RemoteError as RemoteError
 from tiflow.errors import ResourceExhausted as ResourceExhausted
 from tiflow.errors import TaskFailed as TaskFailed
 from tiflow.errors import TaskStopped as TaskStopped

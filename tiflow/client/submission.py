@@ -9,7 +9,7 @@ import sysconfig
 from collections.abc import Callable, Iterable, Sequence, Sized
 from itertools import islice, starmap
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
 from tiflow.python import calls, last_resort, pickler, running, versions
-from tiflow.python.encoding import Pickled, encode_plain
+from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
@@ -39,6 +39,13 @@ from tiflow.spec.selectors import can_match, matches
 from tiflow.spec.validate import check_job
 
 ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones share pages
+
+
+class Arguments(NamedTuple):
+    """An item that stands for all arguments of a call. Any other item is the only argument."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
 
 def check(spec: JobSpec) -> None:
@@ -89,16 +96,15 @@ def python_work(
     packer, attachments = Packer(upload, ITEM_BYTES_MAX), Attachments()
     name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
     by_value = pickled is not None
-    work = Python(
-        name, tuple(own_path if path is None else path), attachments.encode(pickled.pickled if pickled else b"")
-    )
+    functions = (attachments.encode(pickled.pickled),) if pickled else ()
+    work = Python(name, tuple(own_path if path is None else path), functions)
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:
         nonlocal by_value
-        if (data := encode_plain(item)) is None or len(data) > ITEM_BYTES_MAX:
+        if (data := _plain_item(item)) is None or len(data) > ITEM_BYTES_MAX:
             by_value, dumped = True, attachments.encode(_pickle_item(item, index, pickled, packer), index)
-            data = calls.encode_pickled(Pickled(b"", dumped))
+            data = msgpack.encode(call_item(0, dumped))
         return Raw(data)
 
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
@@ -119,21 +125,23 @@ def python_work(
     return work, tuple(blocks), attachments.result()
 
 
-def unpacking(function: Callable[..., Any]) -> Callable[[Sequence[Any]], Any]:
-    """Return a function that calls `function(*item)`. It has the same name, by which masters estimate run times."""
-
-    def call(item: Sequence[Any]) -> Any:
-        return function(*item)
-
-    call.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
-    return call
+def _plain_item(item: object) -> bytes | None:
+    """Encode the arguments of a call if they are plain."""
+    if type(item) is not Arguments:
+        return encode_plain(item)
+    if len(item.args) == 1 and not item.kwargs:
+        return encode_plain(item.args[0])
+    data = encode_plain([list(item.args), item.kwargs])
+    return data and msgpack.encode(msgpack.Ext(ARGUMENTS, data))
 
 
 def _pickle_item(item: object, index: int, function: calls.PickledFunction | None, packer: Packer) -> Any:
+    args, kwargs = item if type(item) is Arguments else ((item,), {})
+    parts = item if type(item) is list or type(item) is tuple else (*args, *kwargs.values())
     try:
         if function is None:
-            return calls.dump_item(item, packer, f"items[{index}]")
-        return function.dump_item(item, item if type(item) is list or type(item) is tuple else ())
+            return calls.dump_item((args, kwargs), packer, f"items[{index}]", parts)
+        return function.dump_item((args, kwargs), parts)
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything

@@ -37,7 +37,7 @@ from tiflow.framework.port import (
 from tiflow.framework.promise import Promise
 from tiflow.framework.team import Change, Team
 from tiflow.framework.updates import CONFIG_KEY, answer_update, check_against_checkpoints
-from tiflow.spec.failures import cause_of, cut, describe, traceback_of
+from tiflow.spec.failures import cause_of, cut, describe, is_retried, traceback_of
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
 
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 1.0
@@ -219,7 +219,7 @@ class Runtime:
         self._log.error("attempt_failed", error=describe(error), exception=trace)
         if isinstance(error, Final):
             return Outcome(error=cut(str(error) or "Final"), final=True)
-        return Outcome(error=cut(describe(error)), final=final)
+        return Outcome(error=cut(describe(error)), final=final or not is_retried(error, self.about.retry))
 
     async def _run_hooks(self, member: Member) -> None:
         await self._started.wait()

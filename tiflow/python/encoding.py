@@ -1,8 +1,14 @@
-"""The encoding of items and results of Python tasks.
+"""The encoding of the arguments and the outcomes of all calls.
 
 Plain values are msgpack, which other languages can read: None, bool, int, float, str, bytes, lists, and dicts with
-str keys. Other values are a msgpack extension that contains a pickle, which only workers and clients load
-(`tiflow.python.calls.decode`), and for results a JSON copy for other readers, if one can be made (`json_copy`).
+str keys. Everything else is a msgpack extension. Only workers and clients load the pickles in them.
+
+    item     a plain value       the only argument
+             ARGUMENTS           [args, kwargs], all of them plain
+             CALL                the position in `Python.functions`, and the pickle of (args, kwargs)
+    outcome  a plain value       the result
+             PICKLED             the pickle of the result, with a JSON copy for other readers (`json_copy`)
+             RAISED              the exception (`tiflow.python.raised`)
 """
 
 from collections.abc import Iterable
@@ -10,10 +16,11 @@ from typing import Any
 
 from msgspec import MsgspecError, Struct, json, msgpack
 
-PICKLED = 1  #: type of the msgpack extension, whose data is an encoded `Pickled`
+PICKLED, RAISED, ARGUMENTS, CALL = 1, 2, 3, 4  #: types of the msgpack extensions
+POSITION_BYTES = 4
 
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_PLAIN = _SCALARS | {list, dict}
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_PLAIN = SCALARS | {list, dict}
 _encode = msgpack.Encoder().encode
 
 
@@ -34,10 +41,15 @@ class Pickled(Struct, array_like=True, frozen=True):
 _decode_pickled = msgpack.Decoder(Pickled).decode  # not at the first use: see `tiflow.base.decoders`
 
 
+def call_item(position: int, pickled: bytes) -> msgpack.Ext:
+    """Return the item of a call with pickled arguments."""
+    return msgpack.Ext(CALL, position.to_bytes(POSITION_BYTES) + pickled)
+
+
 def encode_plain(value: object) -> bytes | None:
     """Encode a plain value. Return None if it is not plain, or if msgpack cannot encode it, for example 2**64."""
     try:
-        return _encode(value) if type(value) in _SCALARS or _are_plain((value,), set()) else None
+        return _encode(value) if type(value) in SCALARS or _are_plain((value,), set()) else None
     except (ValueError, OverflowError, RecursionError, MsgspecError):
         return None
 
@@ -47,6 +59,8 @@ def decode_plain(data: bytes) -> object:
     value = msgpack.decode(data)
     if not isinstance(value, msgpack.Ext):
         return value
+    if value.code != PICKLED:
+        raise NoJson("it is not a result")
     pickled = Pickled.of(value)
     if not pickled.json:
         raise NoJson(pickled.reason)
@@ -60,12 +74,12 @@ def _are_plain(values: Iterable[Any], seen: set[int]) -> bool:
     must not occur twice, because msgpack would duplicate it. `seen` contains the ids of those found so far.
     """
     kinds = set(map(type, values))
-    if kinds <= _SCALARS:
+    if kinds <= SCALARS:
         return True
     if not kinds <= _PLAIN:
         return False
     for value in values:
-        if type(value) in _SCALARS:
+        if type(value) in SCALARS:
             continue
         if id(value) in seen:
             return False

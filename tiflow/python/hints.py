@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cache
 
 from tiflow.python import running
-from tiflow.spec.model import Call, GroupSpec
+from tiflow.spec.model import GroupSpec
 from tiflow.spec.packages import describe
 
 NAMED_MAX = 5  #: packages in one remedy
@@ -82,7 +82,7 @@ def _for_module(name: str, group: GroupSpec) -> str:
         package = f"add its package to env = {describe(group.packages)}"
     if not (group.files and group.files.working_dir):
         own = 'send it with working_dir="."'
-    elif isinstance(group.work, Call):
+    elif group.is_attached:
         own = "open a new pool: this one has working_dir as it was at its start, without what .gitignore lists"
     else:
         own = "it must be in working_dir when the job is submitted, and not be listed in .gitignore"
@@ -94,7 +94,7 @@ def _for_file(path: str, group: GroupSpec) -> str:
         return ""
     remedy = f"if {path!r} is a file of the client, name it in `inputs`"
     if group.files.working_dir:
-        start = "the pool was opened" if isinstance(group.work, Call) else "the job was submitted"
+        start = "the pool was opened" if group.is_attached else "the job was submitted"
         remedy += f": working_dir is as it was when {start}, without credentials and what .gitignore lists"
     return remedy
 

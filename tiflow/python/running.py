@@ -41,13 +41,12 @@ class Attempt(NamedTuple):
 job: Any = None  #: while the function of a durable job runs, and none of its steps: its `Replay`
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: that of the current task
-failures = 0  #: in a worker process: the earlier attempts of the current task that have failed
 #: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
 
 
-def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a function and return its value. An `async def` function runs in a new event loop.
 
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks

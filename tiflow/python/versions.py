@@ -2,7 +2,7 @@
 
 import sys
 
-from tiflow.spec.model import Call, Python, Selector, Work
+from tiflow.spec.model import Python, Selector, Work
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 LABEL = "python"
@@ -10,6 +10,6 @@ LABEL = "python"
 
 def fitting(work: Work) -> tuple[Selector, ...]:
     """Return selectors for the executors that can load the pickles of a task, if it has any."""
-    if isinstance(work, Python | Call) and work.python:
+    if isinstance(work, Python) and work.python:
         return (Selector(LABEL, values=(work.python,)),)
     return ()

@@ -15,14 +15,14 @@ from types import CellType, CodeType
 from typing import Any, TypeVar
 from zlib import crc32
 
-from msgspec import Struct, msgpack
+from msgspec import Struct
 
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import calls, packing, pickler, running
+from tiflow.python import packing, pickler, running
 from tiflow.python.encoding import encode_plain
+from tiflow.python.raised import Raised
 from tiflow.python.running import Attempt, Process
 from tiflow.replay.ledger import ask
-from tiflow.spec.failures import cut
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Blob
 from tiflow.spec.steps import ERROR_CHARS_MAX, NEEDS_MAX, Data, Outcome, StepRequest
 
@@ -46,7 +46,6 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     step: int = 0  #: its number; 0: this is the function of the job
     path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments
-    retry_on: bytes = b""  #: pickled
     is_child: bool = False
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
@@ -129,10 +128,11 @@ class Store:
                 return packing.read_file(self._blob_dir, data)
         return self._with_retries(partial(_download, self._project, data))
 
-    def outcome(self, encoded: bytes) -> Outcome:
-        """Convert what `calls.call` has returned."""
-        error = "" if encoded[:2] == calls.SUCCESS else cut(msgpack.decode(encoded)[2]) or "it has failed"
-        return Outcome(self.keep(encoded), error)
+    def success(self, encoded: bytes) -> Outcome:
+        return Outcome(self.keep(encoded))
+
+    def failure(self, raised: Raised) -> Outcome:
+        return Outcome(self.keep(raised.encode()), raised.description)
 
     def _with_retries(self, action: Callable[[], T]) -> T:
         until_s = time.monotonic() + STORE_S_MAX

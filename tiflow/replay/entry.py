@@ -4,14 +4,14 @@ import inspect
 import json
 import os
 import pickle
-import sys
 from collections.abc import Callable
 from typing import Any
 
-from msgspec import convert, msgpack
+from msgspec import convert
 
 from tiflow.errors import TaskStopped
 from tiflow.python import calls, running
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, Process
 from tiflow.replay.data import Arguments, Store
 from tiflow.replay.ledger import ask
@@ -24,7 +24,7 @@ from tiflow.spec.steps import Step, StepRequest
 
 
 def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
-    """Return the result of the task. Raises CannotRun if it has failed, and TryAgain."""
+    """Return the result of the task. Raises CannotRun or CallFailed if it has failed."""
     try:
         arguments = convert(item, Arguments)
     except ValueError as error:
@@ -47,12 +47,12 @@ def _run_job(
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_complete(describe(error)[:300])
-            encoded = calls.failure(error, attempt.mask)
+            raised = Raised.capture(error, attempt.mask)
             replay.finish_calls()
-            replay.record_end(lambda: store.outcome(encoded))
-            raise _failed(encoded) from None
+            replay.record_end(lambda: store.failure(raised))
+            raise CallFailed(raised, final=True) from None
         if item.is_child:  # its parent takes the outcome from this step
-            replay.record_end(lambda: store.outcome(calls.success(value)))
+            replay.record_end(lambda: store.success(result))
         return result
     finally:
         running.job, process.unwinds = None, True
@@ -72,21 +72,15 @@ def _run_step(
     if known and known[0].outcome is not None:  # an earlier attempt was lost just after it had recorded this
         outcome = known[0].outcome
     else:
-        may_retry = item.retry_on and attempt.spec.retry.allows_retry(attempt.failures + 1)
-        retry_on, inputs = pickle.loads(item.retry_on) if may_retry else (), known[1 : 1 + item.inputs]
-        outcome = perform(function, item.step, item.path, store.read(item.pickled), inputs, retry_on, attempt, store)
+        retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
+        inputs = known[1 : 1 + item.inputs]
+        outcome = perform(function, item.step, item.path, store.read(item.pickled), inputs, retry, attempt, store)
         if process.stopped:
             raise TaskStopped
         if not outcome.error and isinstance(outcome.data, bytes) and len(outcome.data) <= RESULT_INLINE_BYTES_MAX:
             return outcome.data
         ask(process, StepRequest(outcome=outcome))
     if outcome.error:
-        raise _failed(outcome.data) if outcome.data and isinstance(outcome.data, bytes) else CannotRun(outcome.error)
+        has_trace = outcome.data and isinstance(outcome.data, bytes)
+        raise CallFailed(Raised.decode(store.read(outcome.data)) if has_trace else Raised(outcome.error), final=True)
     return b""
-
-
-def _failed(encoded: bytes) -> CannotRun:
-    """Write the traceback of a failure to the log of the task."""
-    _, _, description, trace = msgpack.decode(encoded)
-    print(trace, end="", file=sys.stderr)
-    return CannotRun(description)

@@ -7,11 +7,12 @@ from typing import Any
 
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, running
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, run
 from tiflow.replay import data
-from tiflow.spec.failures import TryAgain, describe
+from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
 from tiflow.spec.names import key_of
 from tiflow.spec.steps import Outcome, Step
 
@@ -52,14 +53,14 @@ def perform(
     path: str,
     pickled: bytes,
     inputs: Sequence[Step],
-    retry_on: Any,
+    retry: RetryPolicy | None,
     attempt: Attempt,
     store: data.Store,
 ) -> Outcome:
     """Call a function with pickled arguments, unless one of its `inputs` has failed: then that is the outcome.
 
     Raises:
-        TryAgain: It has raised an exception in `retry_on`.
+        CallFailed: It has raised an exception that `retry` includes. `retry` is None in the last attempt.
         TaskStopped: The task was stopped.
     """
     global _current
@@ -67,32 +68,21 @@ def perform(
         return failure
     by_number = {step.spec.number: step for step in inputs}
 
-    def call() -> Any:
-        args, kwargs = data.load(pickled, lambda one: value_of(by_number[one], store))
-        try:
-            return run(function, *args, **kwargs)
-        except BaseException as error:
-            if calls.is_retried(error, retry_on):
-                raise TryAgain(describe(error)) from None
-            _drop_unpicklable(error)
-            raise
-
     key = derive_key(attempt.job_key, path)
     _current = CurrentStep(os.environ.get("TIFLOW_JOB_ID", ""), number, attempt.number, key, attempt.fence)
     try:
-        encoded = calls.call(call, (), {}, TaskStopped, attempt.mask)
+        args, kwargs = data.load(pickled, lambda one: value_of(by_number[one], store))
+        encoded = calls.encode(run(function, *args, **kwargs), is_readable=False)
+    except TaskStopped:
+        raise
+    except BaseException as error:  # noqa: BLE001  whatever the user raises
+        raised = Raised.capture(error, attempt.mask)
+        if retry is not None and is_retried(error, retry):
+            raise CallFailed(raised, final=False) from None
+        return store.failure(raised)
     finally:
         _current = None
-    return store.outcome(encoded)
-
-
-def _drop_unpicklable(error: BaseException) -> None:
-    """Let the function catch an exception by its class although it has, for example, a connection."""
-    for name, value in vars(error).items():
-        try:
-            calls.dumps(value)
-        except Exception:  # noqa: BLE001  whatever a __reduce__ raises
-            vars(error)[name] = None
+    return store.success(encoded)
 
 
 def first_failure(steps: Sequence[Step]) -> Outcome | None:
@@ -107,4 +97,4 @@ def value_of(step: Step, store: data.Store) -> Any:
         own_id = key_of(os.environ.get("TIFLOW_PROJECT", DEFAULT_PROJECT), os.environ.get("TIFLOW_JOB_ID", ""))
         job_id = step.child_id or own_id
         raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
-    return calls.value_of(store.read(step.outcome.data))
+    return calls.decode(store.read(step.outcome.data))

@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, TaskStopped
 from tiflow.python import calls, running
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, Process
 from tiflow.replay import data, specs
 from tiflow.replay.data import Arguments, Store
 from tiflow.replay.futures import StepFuture
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
-from tiflow.spec.failures import TryAgain, describe
+from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import GroupSpec, Millis
 from tiflow.spec.steps import (
@@ -65,34 +66,37 @@ class Replay:
         self._read: set[int] = set()  #: steps whose outcome the function has got
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
-    # ---- calls of tasks. `options` are `PoolOptions`, and `retry_on` is () if exceptions are not retried
+    # ---- calls of tasks. `options` are `PoolOptions`
 
-    def call(self, function: Any, options: Mapping[str, Any], retry_on: Any, args: Any, kwargs: Any) -> Any:
+    def call(self, function: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> Any:
         """Run a call here if it needs nothing else, and return its value."""
         if not _LOCAL_OPTIONS.issuperset(options):
-            return self.submit(function, options, retry_on, args, kwargs).result()
+            return self.submit(function, options, args, kwargs).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
-            self._call_here(spec, function, options, retry_on, (args, kwargs))
+            self._call_here(spec, function, options, (args, kwargs))
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(spec.number).result()
 
-    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], retry_on: Any, both: Any) -> None:
+    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], both: Any) -> None:
         if (dumped := self._dump(spec, both)) is None:
             return
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
+        retry = options.get("retry")
+        if retry is not None and not retry.allows_retry(1):
+            retry = None
         began_s = time.monotonic()
         try:
             running.job, self._process.unwinds = None, True
             try:
                 outcome = perform(
-                    function, spec.number, spec.path, pickled, inputs, retry_on, self._attempt, self._store
+                    function, spec.number, spec.path, pickled, inputs, retry, self._attempt, self._store
                 )
             finally:
                 running.job, self._process.unwinds = self, False
-        except TryAgain:
+        except CallFailed:
             outcome = None
         except TaskStopped as error:
             self._process.leave("" if self._process.stopped else describe(error))
@@ -101,10 +105,10 @@ class Replay:
         if outcome is not None:
             self.ledger.send(begin=(spec,), outcome=outcome, run_ms=_milliseconds(time.monotonic() - began_s))
         elif (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
-            self._add(unsent, spec, pickled, len(spec.needs), retry_on)
+            self._add(unsent, spec, pickled, len(spec.needs))
             self.flush(has_failed=True)
 
-    def submit(self, function: Any, options: Mapping[str, Any], retry_on: Any, args: Any, kwargs: Any) -> StepFuture:
+    def submit(self, function: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> StepFuture:
         """Begin a call in a task of its own. It is sent when the function waits for anything."""
         spec = self._next(CALL, function, args, kwargs)
         before: tuple[int, ...] = ()
@@ -116,7 +120,7 @@ class Replay:
             self._inputs[spec.number] = known.spec.needs[: -len(before) or None]
         elif (dumped := self._dump(spec, (args, kwargs))) and (unsent := self._unsent_for(spec, function, options)):
             self._inputs[spec.number] = dumped[1]
-            self._add(unsent, replace(spec, needs=dumped[1] + before), dumped[0], len(dumped[1]), retry_on)
+            self._add(unsent, replace(spec, needs=dumped[1] + before), dumped[0], len(dumped[1]))
             is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
             if is_large or self._unsent_steps == BEGIN_MAX:
                 self.flush()
@@ -147,7 +151,7 @@ class Replay:
             if (key := (work, repr(options))) not in self._unsent:
                 self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, work, options), spec.name)
                 if len(self._unsent) > 1:  # or else a large function would be sent again with each call
-                    self._unsent_bytes += len(work.pickled)
+                    self._unsent_bytes += sum(map(len, work.functions))
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return None
@@ -155,15 +159,13 @@ class Replay:
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
         """Record that a step cannot begin. A replay does not try it again, so it must be its outcome."""
-        self.ledger.send(begin=(spec,), outcome=self._store.outcome(calls.failure(error, self._attempt.mask)))
+        self.ledger.send(begin=(spec,), outcome=self._store.failure(Raised.capture(error, self._attempt.mask)))
 
-    def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int, retry_on: Any) -> None:
-        kept, retried = self._store.keep(pickled), calls.dumps(retry_on) if retry_on else b""
+    def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int) -> None:
+        kept = self._store.keep(pickled)
         unsent.begin.append(spec)
-        unsent.items.append(
-            Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs, retry_on=retried)
-        )
-        self._unsent_bytes += len(kept) + len(retried) + len(spec.name) + 200
+        unsent.items.append(Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs))
+        self._unsent_bytes += len(kept) + len(spec.name) + 200
         self._unsent_needs += len(spec.needs)
         self._unsent_steps += 1
 

@@ -31,9 +31,9 @@ def work_of(master: GroupSpec, function: Callable[..., Any]) -> Python:
     is_in_code = calls.has_name(function) or (
         module == "__main__" and vars(sys.modules[module]).get(name) is function
     )
-    pickled = b"" if is_in_code else pickler.dump_for_call(function)[0]
+    functions = () if is_in_code else (pickler.dump_for_call(function)[0],)
     assert isinstance(master.work, Python)
-    return replace(master.work, function=f"{module}:{name}", pickled=pickled)
+    return replace(master.work, function=f"{module}:{name}", functions=functions)
 
 
 def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:

@@ -112,18 +112,8 @@ class Task(Generic[P, T, R]):
         function: Callable[..., Any] = self._function
         if running.job is not None:
             options = pool_options(self._options)
-            return [running.job.submit(function, options, self._retry_on, *both) for both in arguments]
-        from tiflow.python.calls import call_with_retries
-
-        if self._retry_on:
-            function = functools.partial(call_with_retries, function, self._retry_on)
+            return [running.job.submit(function, options, *both) for both in arguments]
         return self._send(function, arguments)
-
-    @property
-    def _retry_on(self) -> Any:
-        """The exceptions that are retried, as after `except`."""
-        retry_on = self._options.get("retry_on")
-        return () if not self._options.get("retries") else Exception if retry_on is None else retry_on
 
     def _send(self, function: Callable[..., Any], arguments: Arguments) -> list[Any]:
         from tiflow.client.connection import current
@@ -154,9 +144,7 @@ class _Decorator:
 
 def _call_as_step(task: Task[..., Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if not inspect.iscoroutinefunction(task._function):
-        return running.job.call(
-            task._function, pool_options(task._options) if task._options else {}, task._retry_on, args, kwargs
-        )
+        return running.job.call(task._function, pool_options(task._options) if task._options else {}, args, kwargs)
 
     async def result() -> Any:
         return task.submit(*args, **kwargs).result()
@@ -226,6 +214,7 @@ def pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
 def _retry(retries: Any, retry_on: Any, backoff: Any) -> RetryPolicy:
     if retries is not None and (type(retries) is not int or not 0 <= retries < ATTEMPTS_MAX):
         raise InvalidArgument(f"retries = {retries!r:.80}: must be a whole number from 0 to {ATTEMPTS_MAX - 1}")
+    kinds: tuple[Any, ...] = ()
     if retry_on is not None:
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
@@ -238,6 +227,7 @@ def _retry(retries: Any, retry_on: Any, backoff: Any) -> RetryPolicy:
         attempts=None if retries is None else retries + 1,
         backoff_s=None if backoff is None else _seconds(backoff, "backoff", 0, 3_600_000),
         backoff_multiplier=None if backoff is None else 2,
+        retry_on=tuple(f"{kind.__module__}:{kind.__qualname__}" for kind in kinds),
     )
 
 

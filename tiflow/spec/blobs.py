@@ -46,7 +46,6 @@ class ResultFile(Struct, frozen=True):
     group: Name
     index: Annotated[int, Meta(ge=0, le=1 << 32)]
     attempt: Annotated[int, Meta(ge=0, le=1 << 32)]
-    prefix: Annotated[bytes, Meta(max_length=16)] = b""  #: it is taken only if it begins like this
 
 
 class Kept(Struct, frozen=True):

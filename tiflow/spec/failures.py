@@ -1,17 +1,15 @@
 """Describes exceptions of user code, whose `__str__` and `__repr__` may raise, too."""
 
+import sys
 import traceback
+from functools import reduce
 
 from tiflow.errors import redact
-from tiflow.spec.model import ERROR_CHARS_MAX
+from tiflow.spec.model import ERROR_CHARS_MAX, RetryPolicy
 
 
 class CannotRun(Exception):
     """A task failed in a way that a retry cannot fix."""
-
-
-class TryAgain(BaseException):
-    """A call of a pool has raised an exception for which the user wants another attempt."""
 
 
 def cause_of(error: BaseException) -> BaseException:
@@ -19,6 +17,25 @@ def cause_of(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
+
+
+def is_retried(error: BaseException, policy: RetryPolicy) -> bool:
+    """Whether `retry_on` includes an exception. The number of attempts is not considered."""
+    if not policy.retry_on:
+        return True
+    kinds = {*type(error).__mro__, *type(cause_of(error)).__mro__}
+    return any(_names(str(name), kind) for name in policy.retry_on for kind in kinds)
+
+
+def _names(name: str, kind: type) -> bool:
+    if name in (kind.__name__, f"{kind.__module__}:{kind.__qualname__}"):
+        return True
+    # a class can have further names, such as json:JSONDecodeError and IOError
+    module, _, qualified = name.rpartition(":")
+    try:
+        return reduce(getattr, qualified.split("."), sys.modules.get(module or "builtins")) is kind
+    except AttributeError:
+        return False
 
 
 def describe(error: BaseException) -> str:

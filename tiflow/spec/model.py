@@ -23,8 +23,10 @@ RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger
 DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs
 URL_CHARS_MAX = 2_000  #: length of the URL of a result in a shared store
 ERROR_CHARS_MAX = 1_000
+TRACEBACK_CHARS_MAX = 32 << 10
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
 NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; real exit codes are at most 255
+EXECUTOR_FAULT = 1_001  #: exit code of a task whose executor has failed otherwise, for example to store its result
 RESOURCES_MAX = 32  #: resources that a group needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage
 LABEL_CHARS_MAX = 256  #: length of the value of a label
@@ -86,33 +88,24 @@ class Command(Record, frozen=True, tag="command", tag_field="work"):
 
 
 class Python(Record, frozen=True, tag="python", tag_field="work"):
-    """A Python function that runs in a reused worker process.
+    """Calls of Python functions, which run in reused worker processes.
 
-    Its argument is the item of the task, or its index if the group has no items.
+    The item of a task has its arguments (`tiflow.python.encoding`). Without items, the argument is the task's index.
+    Only clients and worker processes load the pickles.
     """
 
-    function: str  #: module:qualified.name
+    function: str  #: module:qualified.name; with `functions`, it is only a name for users
     path: tuple[str, ...] = ()  #: put in front of sys.path
-    pickled: bytes = b""  #: the pickled function, if it cannot be imported; `function` is then only its name
-    main: bytes = b""  #: as in Call
-    python: str = ""  #: as in Call; "" allows any version
-    cloudpickle: str = ""  #: as in Call
+    functions: tuple[bytes, ...] = ()  #: pickled functions; each item selects one of them, by default the first
+    main: bytes = b""  #: the client's sys.argv and the definitions of its `__main__` (`tiflow.python.script`)
+    python: str = ""  #: minor version of the client's Python, for example 3.11, which the worker must have; "": any
+    cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
     #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)
     durable: bool = False
     #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
     code: bytes | Blob = b""
-
-
-class Call(Record, frozen=True, tag="call", tag_field="work"):
-    """Calls of a client's pool. Functions, arguments and outcomes are pickles, which only the client and the worker
-    processes load (`tiflow.python.calls`)."""
-
-    functions: tuple[bytes, ...]  #: pickled functions; each item has the index of its function
-    path: tuple[str, ...] = ()  #: put in front of sys.path
-    python: str = ""  #: minor version of the client's Python, for example 3.11; the worker's must be the same
-    cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
-    main: bytes = b""  #: the client's sys.argv and the definitions of its `__main__` (`tiflow.python.script`)
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
+    attached: bool = False  #: whether the calls belong to a client process, which reads their results as they arrive
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):
@@ -129,7 +122,7 @@ class Framework(Record, frozen=True, tag="framework", tag_field="work"):
     path: tuple[str, ...] = ()  #: put in front of sys.path
 
 
-Work: TypeAlias = Command | Python | Call | Framework
+Work: TypeAlias = Command | Python | Framework
 MASTER_GROUP = "master"  #: name of the group whose only task is the job master
 GROUP_LABEL = "group"  #: its value is the name of the `ExecutorGroup` of an executor
 TYPE_LABEL = "job-type."  #: prefix of the labels for the job types that an executor has installed
@@ -178,8 +171,8 @@ class RetryPolicy(Record, frozen=True):
     #: run time in seconds after which an attempt counts as healthy. If it fails later, failures are counted from 1
     #: again; 0 means never
     backoff_reset_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
-    #: the failures that are retried; () means all. Commands have exit codes, with -N for signal N. Functions
-    #: have exception types, as "module:QualName" or a bare name; the worker compares them, as it knows subclasses
+    #: the exit codes of commands, or the exception types of functions, that are retried; () means all. A type is
+    #: "module:QualName" or a bare name, and includes its subclasses. Crashes and timeouts are retried in any case
     retry_on: Annotated[tuple[int | str, ...], Length(0, RETRY_ON_MAX)] = ()
 
     def allows_retry(self, failures: int) -> bool:
@@ -370,7 +363,12 @@ class GroupSpec(Record, frozen=True):
     def has_durable_result(self) -> bool:
         """Whether the result survives power cuts and the loss of a machine before the task counts as succeeded. That
         holds for a group of one task. Other groups, and the calls of a pool, are batches."""
-        return self.count == 1 and not isinstance(self.work, Call)
+        return self.count == 1 and not self.is_attached
+
+    @property
+    def is_attached(self) -> bool:
+        """See `Python.attached`."""
+        return type(self.work) is Python and self.work.attached
 
     @property
     def items_from(self) -> str:
@@ -445,6 +443,8 @@ BatchResult: TypeAlias = Annotated[bytes, Meta(max_length=RESULT_INLINE_BYTES_MA
 
 #: decoder for `TaskEvent.results` and `ResultRow.results`. Raises ValueError
 decode_results = msgpack.Decoder(tuple[Result, ...]).decode
+#: decoder for `TaskEvent.exception` and `ResultRow.exception`. Raises ValueError
+decode_exception = msgpack.Decoder(Result).decode
 
 
 _encode = msgpack.Encoder().encode

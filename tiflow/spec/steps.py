@@ -64,8 +64,8 @@ class StepSpec(Record, frozen=True):
 class Outcome(Record, frozen=True):
     """How a step has ended."""
 
-    #: the value or the exception, as `calls.call` encodes it; of a signal, as `calls.encode` does. Empty for a sleep,
-    #: and for errors that are no exceptions, such as a crash
+    #: the value or the exception, for `calls.decode`. Empty for a sleep, and for errors
+    #: that are no exceptions, such as a crash
     data: Data = b""
     error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""  #: "": it has succeeded
 

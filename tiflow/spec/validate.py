@@ -25,7 +25,6 @@ from tiflow.spec.model import (
     STDLIB,
     TASK_FILES_MAX,
     TASKS_PER_JOB_MAX,
-    Call,
     Command,
     Framework,
     GroupSpec,
@@ -165,14 +164,11 @@ def _check_work(group: GroupSpec, at: str) -> None:
                 f"{at}argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
     elif isinstance(work, Python):
-        by_name = not (work.pickled or work.durable)  # a durable one may be pickled in its `code`
+        by_name = not (work.functions or work.durable)  # a durable one may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
                 f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
-    elif isinstance(work, Call):
-        if not work.functions or not group.items:
-            raise InvalidField(f"{at}functions", "calls need functions and items")
     elif bool(group.items) != bool(work.kind):
         raise InvalidField(f"{at}items", "must be set for workers, as their configs, and not for a job master")
     elif not work.kind:
@@ -284,7 +280,7 @@ def check_files(group: GroupSpec, at: str = "") -> None:
         raise InvalidField(f"{at}stdin", "only commands have it; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
         raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
-    for pattern in files.inputs if isinstance(work, Call | Framework) else ():
+    for pattern in files.inputs if group.is_attached or isinstance(work, Framework) else ():
         if placeholders.has_any(pattern):
             raise InvalidField(f"{at}inputs", "pools and long-running jobs have no items; name the files", pattern)
 

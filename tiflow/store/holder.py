@@ -161,8 +161,6 @@ class Holder:
         """Copy the file, and do not link it: its task may still have it open."""
         try:
             with self._open_result(result) as file:
-                if os.pread(file.fileno(), len(result.prefix), 0) != result.prefix:
-                    raise FileNotFoundError
                 while key not in self.store.blobs:
                     offset = self.store.offset(key)
                     if not (data := await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)):

@@ -218,6 +218,7 @@ class Ended(Struct, frozen=True):
     row: int = 0  #: position among the ends of the job
     address: str = ""  #: address from which the executor serves large results; "" if it is gone
     results: bytes = b""  #: msgpack array of a `model.Result` for each task; b"" if they have none
+    exception: bytes = b""  #: the `model.Result` with what each of them has raised; b"" for other ends
 
 
 class Placed(Struct, frozen=True):

@@ -1,9 +1,8 @@
 """The steps of durable jobs as users see them. Their outcomes are pickles, which this module does not load."""
 
 from contextlib import suppress
-from itertools import islice
 
-from msgspec import Struct, json, msgpack
+from msgspec import Struct, json
 
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.spec.model import MASTER_GROUP, Blob, Millis
@@ -11,10 +10,6 @@ from tiflow.spec.steps import CALL, SIGNAL, Step, StepPage
 
 PREVIEW_CHARS = 200
 PREVIEWED_BYTES_MAX = 4 << 10
-_CONSTANTS = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}  #: by opcode of pickle
-_LITERALS = ("BININT", "BININT1", "BININT2", "LONG1", "BINFLOAT", "SHORT_BINUNICODE", "BINUNICODE")
-_FRAMING = ("PROTO", "FRAME", "MEMOIZE")
-_decode_success = msgpack.Decoder(tuple[bool, bytes]).decode
 
 
 class StepInfo(Struct, frozen=True):
@@ -32,7 +27,7 @@ class StepInfo(Struct, frozen=True):
     group: str = ""  #: with `index`: the task that has the output of a call; "" for other steps
     index: int = 0  #: see `group`
     child: str = ""  #: id of the job that it has started; "" if none
-    #: its value as shortened JSON. "" for large values, for results of calls other than None, numbers and strings,
+    #: its value as shortened JSON. "" for large values, for results of calls that are not plain values,
     #: and for signals if the caller is only a viewer
     preview: str = ""
     size_bytes: int = 0  #: size of the recorded value or exception
@@ -72,28 +67,17 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
         group=(step.group or MASTER_GROUP) if spec.kind == CALL else "",
         index=step.index,
         child=step.child_id,
-        preview="" if error or isinstance(data, Blob) else preview(data, spec.kind),
+        preview="" if error or isinstance(data, Blob) else preview(data),
         size_bytes=data.size_bytes if isinstance(data, Blob) else len(data),
         error=error if state == "failed" else "",
     )
 
 
-def preview(data: bytes, kind: str) -> str:
+def preview(data: bytes) -> str:
     """Return `StepInfo.preview`. Jobs and clients can record any bytes."""
     if len(data) <= PREVIEWED_BYTES_MAX:
         with suppress(NoJson, ValueError, TypeError, OverflowError, RecursionError):
-            value = decode_plain(data) if kind == SIGNAL else _scalar(_decode_success(data)[1])
+            value = decode_plain(data)
             text = repr(value) if isinstance(value, float) else json.encode(value).decode()  # JSON lacks NaN
             return text if len(text) <= PREVIEW_CHARS else f"{text[: PREVIEW_CHARS - 1]}…"
     return ""
-
-
-def _scalar(pickled: bytes) -> object:
-    """Return the value of a pickle that consists of one literal. Raises ValueError for all others."""
-    from pickletools import genops  # it only parses; most commands do not need it
-
-    codes = [(code.name, value) for code, value, _ in islice(genops(pickled), 5) if code.name not in _FRAMING]
-    match codes:
-        case [(name, value), ("STOP", _)] if name in _CONSTANTS or name in _LITERALS:
-            return _CONSTANTS.get(name, value)
-    raise ValueError("it is not a scalar")

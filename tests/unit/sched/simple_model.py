@@ -657,10 +657,15 @@ class ReferenceModel:
         if event.kind == "succeeded":
             task.move(TaskState.SUCCEEDED)
         elif event.kind == "failed":
+            is_fault = event.exit_code >= NOT_STARTED and not (event.final or job.closed or task.revoked)
+            if is_fault and policy.attempts and len(task.lost_on) < LIMITS.faults_free:
+                task.lost_on += (self.placements[event.placement].executor,)
+                task.wait(now_ms, now_ms + LIMITS.fault_backoff_ms)
+                return
             if policy.backoff_reset_s and event.run_ms >= policy.backoff_reset_s * 1_000:
                 task.failures = 0
             task.failures += 1
-            exited = event.exit_code not in (0, NOT_STARTED)
+            exited = 0 < event.exit_code < NOT_STARTED
             excluded = exited and policy.retry_on and event.exit_code not in policy.retry_on
             budget = job.job.spec.retries_max
             final = job.closed or event.final or excluded or 0 < policy.attempts <= task.failures

@@ -30,7 +30,7 @@ from tiflow.python import calls, versions
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.items import items_encode
-from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
+from tiflow.spec.model import CLIENT_TTL_MS_MAX, GroupSpec, Python
 from tiflow.spec.paths import absolute
 from tiflow.spec.validate import check_group
 
@@ -91,7 +91,7 @@ class PoolExecutor(Executor):
             raise ValueError("max_workers must be greater than 0")
         upload = Upload(blobs, spec.project)
         template = ship(_template(given, upload), upload)
-        any_call = Call(functions=(b"any",), path=template.work.path)  # type: ignore[union-attr]
+        any_call = Python("a:b", template.work.path, attached=True)  # type: ignore[union-attr]
         check_group(replace(template, work=any_call, items=items_encode([None])))
         slots = usable_slots(masters, template.selectors)
         upload.flush()
@@ -193,8 +193,9 @@ def _template(options: Mapping[str, Any], upload: Upload) -> GroupSpec:
         path = [path]
     attachments = Attachments()
     initializer = _initializer(options.get("initializer"), options.get("initargs", ()), Packer(upload))
-    work = Call(
-        functions=(),
+    work = Python(
+        function="",
+        attached=True,
         path=tuple(import_path() if path is None else [absolute(entry) for entry in path]),
         python=versions.PYTHON,
         cloudpickle=calls.CLOUDPICKLE,

@@ -175,7 +175,7 @@ class SentGroup:
 
 def set_outcome(future: PoolFuture, outcome: bytes | Handle[Any]) -> None:
     try:
-        value = outcome if isinstance(outcome, Handle) else calls.value_of(outcome)
+        value = outcome if isinstance(outcome, Handle) else calls.decode(outcome)
     except BaseException as error:  # noqa: BLE001  what the call raised, or what its pickle does
         future.set_exception(error)
     else:

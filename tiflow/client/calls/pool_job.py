@@ -10,7 +10,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import BrokenExecutor, CancelledError, InvalidStateError
+from concurrent.futures import BrokenExecutor, CancelledError, Future, InvalidStateError
 from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -39,6 +39,8 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.python import calls, hints, pickler
+from tiflow.python.encoding import call_item
+from tiflow.python.raised import InitializerFailed
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
@@ -50,9 +52,10 @@ from tiflow.spec.model import (
     POOL_GROUPS_MAX,
     SPEC_BYTES_MAX,
     Blob,
-    Call,
     GroupSpec,
     JobSpec,
+    Python,
+    decode_exception,
     decode_results,
 )
 from tiflow.spec.validate import check_job
@@ -100,7 +103,7 @@ class PoolJob:
             masters: The channel to the masters.
             executors: The channels to the executors.
             spec: Description of the job, without groups.
-            template: Fields that all groups have in common. Its work is a `Call`.
+            template: Fields that all groups have in common. Its work is an attached `Python`.
             max_workers: Maximum number of calls that run at the same time.
             upload: Has the blobs of `template`, and is kept until the pool ends.
             show_output: Print the output of the calls in this process.
@@ -108,7 +111,7 @@ class PoolJob:
         self.unread = Unread()  #: a connection replaces it with its own before the first call
         self.tally = Tally()  #: empty outside of notebooks, because counting takes time
         self._masters = masters
-        assert isinstance(template.work, Call)
+        assert isinstance(template.work, Python)
         self._template, self._work = template, template.work
         self._own_modules = OwnModules(self._work.path, template.files.working_dir if template.files else "")
         check_job(spec)
@@ -461,7 +464,7 @@ class PoolJob:
         """Combine pending calls into a group. Return None if all of them were canceled."""
         functions: dict[bytes, int] = {}
         names: list[str] = []
-        items: list[tuple[int, bytes]] = []
+        items: list[object] = []
         futures: list[PoolFuture] = []
         size, attachments = len(self._main), Attachments()
         while self._pending and len(items) < min(self._free, GROUP_TASKS_MAX) and size < GROUP_BYTES:
@@ -479,7 +482,7 @@ class PoolJob:
             if call.packed:
                 attachments.add(call.blobs, len(items))
                 packed += call.packed
-            items.append((functions.setdefault(call.function, len(functions)), call.arguments))
+            items.append(call_item(functions.setdefault(call.function, len(functions)), call.arguments))
             futures.append(call.future)
             names.append(call.name)
         if not futures:
@@ -577,14 +580,13 @@ class PoolJob:
         if group is None:
             return
         values = decode_results(row.results) if row.results else [b""] * (row.stop - row.start)
+        if row.exception:
+            values = [decode_exception(row.exception)] * (row.stop - row.start)
         for index, value in enumerate(values, start=row.start):
             future = group.futures.get(index)
             if future is None:  # the call was canceled, or the row was received twice
                 continue
-            if row.outcome != "succeeded" and row.error.startswith(calls.THE_INITIALIZER):
-                self._mark_broken(row.error)
-                self._cancel_job()
-            elif row.outcome != "succeeded":
+            if row.outcome != "succeeded" and not row.exception:
                 error = hints.with_own_versions(row.error or row.outcome)
                 self._resolve(future, TaskFailed(error, self.id, row.group, index))
             elif isinstance(value, bytes):
@@ -603,6 +605,9 @@ class PoolJob:
         except InvalidStateError:
             return  # canceled, or stopped
         self._clean_up(future)
+        if isinstance(error := Future.exception(future), InitializerFailed):
+            self._mark_broken(str(error))
+            self._cancel_job()
 
     def _mark_running(self, future: PoolFuture) -> bool:
         """Mark a call as running, unless this was done before. Return False if it was canceled at the same time."""
@@ -674,7 +679,7 @@ class PoolJob:
     def _leave(self, kept: Kept) -> Handle[Any] | None:
         """Turn a result into a blob, so that it goes from executor to executor. Return None if that fails."""
         upload, blob = self._packer.upload.another(), Blob(kept.sha256, kept.size_bytes)
-        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt, calls.SUCCESS)
+        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt)
         if kept.url or (lease := upload.blobs.adopt(upload.project, blob, result)) is None:
             return None
         lease.outlives_client = True  # as the result of a future does
@@ -682,7 +687,7 @@ class PoolJob:
         return of_outcome(blob, upload)
 
     def _fetch_one(self, kept: Kept, future: PoolFuture) -> None:
-        left = self._leave(kept) if future.is_input and kept.size_bytes > LEFT_BYTES_MIN else None
+        left = self._leave(kept) if future.is_input and not kept.error and kept.size_bytes > LEFT_BYTES_MIN else None
         if left is not None:
             self._left.add(future)
         with self._fetched:

@@ -32,7 +32,7 @@ def name_of(function: Callable[..., Any]) -> str:
     while isinstance(function, partial):
         if function.func is initializer.call_method:
             return str(function.args[0])
-        function = function.args[0] if function.func in (calls.call_each, calls.call_with_retries) else function.func
+        function = function.args[0] if function.func is calls.call_each else function.func
     return str(getattr(function, "__name__", type(function).__name__))
 
 

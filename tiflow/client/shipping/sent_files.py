@@ -20,7 +20,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import Call, Command, Files, Framework, GroupSpec, Python, Work
+from tiflow.spec.model import Command, Files, Framework, GroupSpec, Python, Work
 from tiflow.spec.paths import NOWHERE, is_of_executors, with_slashes
 from tiflow.spec.validate import check_files
 
@@ -44,7 +44,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         code, shared, own = _merge(places.root, code, shared, own)
         if files.has_directory:
             packer.add_shared([*code, *[Source(packs.DIRECTORY, places.start)] * bool(places.start)], "working_dir")
-        if isinstance(work, Python | Call):
+        if isinstance(work, Python):
             packer.add_shared(list(_bytecode(code)), "bytecode")
         packer.add_shared(shared, "inputs")
         packer.add_each(own)

@@ -31,7 +31,11 @@ def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
 
 def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
     """Move a long list of items out of the spec. Masters do not read pages, so the items are checked here."""
-    if sum(map(len, group.items)) <= INLINE_BYTES_MAX or not isinstance(group.work, Command | Python):
+    if (
+        sum(map(len, group.items)) <= INLINE_BYTES_MAX
+        or group.is_attached
+        or not isinstance(group.work, Command | Python)
+    ):
         return group
     check_group(group)
     pages = (

@@ -64,12 +64,13 @@ def spec_of(client: Client, job: Workflow[..., Any], item: Arguments, upload: Up
     has_files = bool(given.get("working_dir", running.working_dir))
     _forget_reloaded()
     modules = b"" if has_files else _own_modules(work.path, len(sys.modules))
-    version = hashlib.sha256(modules + classes.without_ids(work.pickled))
-    whole: bytes | Blob = code.encode(work.function, work.pickled, work.main, modules)
+    pickled = b"".join(work.functions)
+    version = hashlib.sha256(modules + classes.without_ids(pickled))
+    whole: bytes | Blob = code.encode(work.function, pickled, work.main, modules)
     if isinstance(whole, bytes) and len(whole) > CODE_INLINE_BYTES_MAX:
         whole = _blob_of(client, whole, upload)
         attachments += (Attachment(whole),)
-    work = Python(work.function, work.path, b"", b"", versions.PYTHON, calls.CLOUDPICKLE, durable=True, code=whole)
+    work = Python(work.function, work.path, (), b"", versions.PYTHON, calls.CLOUDPICKLE, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
     if has_files:  # now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
@@ -85,7 +86,7 @@ def spec_of(client: Client, job: Workflow[..., Any], item: Arguments, upload: Up
 
 def _recent_main(work: Python) -> bytes:
     """Pickling all definitions of a script takes longer than a short job. `work` has those that it names."""
-    return _dump_main(work.pickled, int(time.monotonic()))
+    return _dump_main(work.functions, int(time.monotonic()))
 
 
 @lru_cache(maxsize=16)

@@ -22,6 +22,7 @@ consistency" (1989).
 import math
 from collections import deque
 from collections.abc import Container, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Unpack
 
 from msgspec import Struct
@@ -41,7 +42,7 @@ from tiflow.exec.agent.actions import (
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.outbox import Outbox, Used
 from tiflow.spec.failures import cut
-from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, KeptResult, Result
+from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, Command, Framework, KeptResult, Python, Result
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: A backlog should last 0.1 s. If it has more than LARGE_BACKLOG tasks per slot after STALE_S, they are released.
@@ -51,6 +52,13 @@ TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly see
 DEATHS_BETWEEN_TASKS_MAX = 3
 
 
+class _Unreported(Struct):
+    run_us: int
+    used: Used
+    error: str = ""  #: "": the task has succeeded
+    final: bool = False
+
+
 class _Placement(Struct):
     assignment: Assignment
     waiting: deque[tuple[int, int]]  #: ranges of tasks that are in no slot, ascending
@@ -58,7 +66,7 @@ class _Placement(Struct):
     ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
     stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
     revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
-    unreported: tuple[int, Used] | None = None  #: run time and usage of a task whose result is being replicated
+    unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
 
 
 class _Batch(Struct):
@@ -75,6 +83,7 @@ class _Batch(Struct):
     seen: bool = False  #: whether the worker has reported `current`; else it is inferred from the ended tasks
     reported_index: int = -1  #: last task that was reported as started; -1: none
     reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
+    timed_out: int = -1  #: the task that has exceeded its time limit
     kill_at: float | None = None
     run_us: int = 0  #: total run time of the ended tasks
     truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
@@ -134,7 +143,7 @@ class Agent:
     def refuse(self, placement_id: int, start: int, stop: int, error: str) -> None:
         """Fail tasks whose assignment cannot be decoded; they can be retried on a newer executor."""
         if not self.lapsed:
-            self.outbox.ended(placement_id, start, stop, "failed", error=error)
+            self.outbox.ended(placement_id, start, stop, "failed", error=error, exit_code=EXECUTOR_FAULT)
 
     def revoke(self, placement_ids: Iterable[int], now: float, why: str = "canceled") -> list[Action]:
         """Cancel the waiting tasks and stop the running ones. `why`, for members: canceled, paused, drained or
@@ -277,15 +286,42 @@ class Agent:
         return actions
 
     def failed(
-        self, slot: int, number: int, error: str, final: bool, run_us: int, now: float, **used: Unpack[Used]
+        self,
+        slot: int,
+        number: int,
+        error: str,
+        final: bool,
+        run_us: int,
+        now: float,
+        *,
+        exception: Result | None = None,
+        exit_code: int = 0,
+        **used: Unpack[Used],
     ) -> list[Action]:
-        """Record that the next task of the batch failed."""
+        """Record that the next task of the batch failed. `exception`: what it has raised."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
-        if batch is not None:
-            self._report(batch, batch.next, batch.next + 1, "failed", error=error, final=final, run_us=run_us, **used)
-            self._record(batch, 1, "failed", run_us, used, error)
-            self._advance(batch, 1, run_us, now)
+        if batch is None:
+            return actions
+        placement = batch.placement
+        if is_only_here(exception) and placement.assignment.spec.has_durable_result and not placement.ending:
+            placement.unreported = _Unreported(run_us, used, error, final)
+            actions.append(Replicate(placement.assignment, exception))
+        else:
+            self._report(
+                batch,
+                batch.next,
+                batch.next + 1,
+                "failed",
+                error=error,
+                exit_code=exit_code,
+                final=final,
+                exception=exception,
+                run_us=run_us,
+                **used,
+            )
+        self._record(batch, 1, "failed", run_us, used, error)
+        self._advance(batch, 1, run_us, now)
         return actions
 
     def stopped(
@@ -359,7 +395,7 @@ class Agent:
         if batch is not None:
             kind, text = _outcome(batch, error) if error or batch.reason else ("succeeded", "")
             text = cut(f"{text}: {last_line}") if text and last_line else text
-            has_code = exit_code != NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
+            has_code = exit_code < NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
             self._record(batch, 1, kind, run_us, used, text, exit_code if has_code else None)
             if kind == "succeeded" and result is not None:
                 actions += self._report_success(batch, [result], run_us, used)
@@ -370,7 +406,7 @@ class Agent:
                     batch.next + 1,
                     kind,
                     error=text,
-                    exit_code=exit_code,
+                    exit_code=0 if batch.reason == "timeout" else exit_code,  # `retry_on` does not apply to timeouts
                     final=final,
                     run_us=run_us,
                     **used,
@@ -390,13 +426,15 @@ class Agent:
         placement = self._placements.get(placement_id)
         if placement is None or placement.unreported is None:
             return
-        (run_us, used), placement.unreported = placement.unreported, None
+        task, placement.unreported = placement.unreported, None
         index = placement.assignment.start
-        if result is not None:
-            self.outbox.succeeded(placement_id, index, [result], run_us, **used)
+        end = partial(self.outbox.ended, placement_id, index, index + 1, run_us=task.run_us, **task.used)
+        if task.error:
+            end("failed", error=task.error, final=task.final, exception=result)
+        elif result is not None:
+            self.outbox.succeeded(placement_id, index, [result], task.run_us, **task.used)
         else:
-            kind = "failed" if error else "released"
-            self.outbox.ended(placement_id, index, index + 1, kind, error=error, run_us=run_us, **used)
+            end("failed" if error else "released", error=error)
         self._drop_if_done(placement_id)
 
     def all_killed(self, now: float) -> list[Action]:
@@ -671,7 +709,7 @@ class Agent:
                 batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
         # the time limit counts from the start of the task, not of its worker process
         if batch.timeout_s and batch.seen and now >= batch.timeout_at:
-            batch.reason = "timeout"
+            batch.reason, batch.timed_out = "timeout", batch.current
             grace_s = batch.placement.assignment.spec.grace_ms / 1_000
             if grace_s > 0:
                 batch.kill_at = now + grace_s
@@ -691,7 +729,7 @@ class Agent:
         if placement.ending == "forgotten":
             return []
         if is_only_here(results[0]) and placement.assignment.spec.has_durable_result:
-            placement.unreported = run_us, used
+            placement.unreported = _Unreported(run_us, used)
             return [Replicate(placement.assignment, results[0])]
         self.outbox.succeeded(placement.assignment.placement, batch.next, results, run_us, **used)
         return []
@@ -706,6 +744,7 @@ class Agent:
         error: str = "",
         exit_code: int = 0,
         final: bool = False,
+        exception: Result | None = None,
         run_us: int = 0,
         **used: Unpack[Used],
     ) -> None:
@@ -718,6 +757,7 @@ class Agent:
                 error=error,
                 exit_code=exit_code,
                 final=final,
+                exception=exception,
                 run_us=run_us,
                 **used,
             )
@@ -726,7 +766,9 @@ class Agent:
 def pace_key(assignment: Assignment) -> Key:
     """Return a key for tasks of similar run time: those of a group, or the calls of one function in a pool."""
     work = assignment.spec.work
-    return (assignment.job_uid, work.functions if isinstance(work, Call) else assignment.group)
+    if isinstance(work, Python) and work.attached:
+        return assignment.job_uid, work.functions or work.function
+    return assignment.job_uid, assignment.group
 
 
 def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
@@ -734,6 +776,8 @@ def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
     match batch.reason:
         case "canceled" | "released" | "forgotten":
             return batch.reason, ""
+        case "timeout" if batch.next != batch.timed_out:  # that task has ended just before it was stopped
+            return "released", ""
         case "timeout":
             return "failed", f"timed out after {batch.timeout_s:g} s"
         case _:

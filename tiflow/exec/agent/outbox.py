@@ -39,6 +39,7 @@ class Report(Struct, array_like=True):
     cpu_us: int = 0
     memory_bytes: int = 0  #: peak memory of the largest task
     bytes: int = 64  #: approximate size on the wire
+    exception: Result | None = None  #: what each of the failed tasks has raised
 
 
 class Batch(Struct, frozen=True):
@@ -87,7 +88,7 @@ class Outbox:
         memory_bytes: int = 0,
     ) -> None:
         """Report that tasks [start, start + len(results)) succeeded, with these results."""
-        size = sum(3 + len(r) if isinstance(r, bytes) else len(str(r)) for r in results)
+        size = sum(map(_size, results))
         report = Report(placement, start, start + len(results), "succeeded", list(results), run_us=run_us)
         report.cpu_us, report.memory_bytes = cpu_us, memory_bytes
         report.bytes += size
@@ -103,13 +104,15 @@ class Outbox:
         error: str = "",
         exit_code: int = 0,
         final: bool = False,
+        exception: Result | None = None,
         run_us: int = 0,
         cpu_us: int = 0,
         memory_bytes: int = 0,
     ) -> None:
         """Report that tasks [start, stop) ended without a result."""
         report = Report(placement, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes)
-        report.bytes += 4 * len(error)
+        report.exception = exception
+        report.bytes += 4 * len(error) + _size(exception or b"")
         self._end(report)
 
     def take(self) -> Batch:
@@ -192,11 +195,16 @@ class Outbox:
         self._pending[self._number] = report
 
 
+def _size(result: Result) -> int:
+    return 3 + len(result) if isinstance(result, bytes) else len(str(result))
+
+
 def _may_merge(last: Report, report: Report) -> bool:
-    return (last.kind, last.results is None, last.error, last.exit_code, last.final) == (
+    return (last.kind, last.results is None, last.error, last.exit_code, last.final, last.exception) == (
         report.kind,
         report.results is None,
         report.error,
         report.exit_code,
         report.final,
+        report.exception,
     )

@@ -55,7 +55,8 @@ def newest_attempt(data_dir: str, job_uid: int, group: str, index: int) -> int:
 
 
 class BoundedLog:
-    """A log of at most `bytes_max` bytes, with at least the newest half of that. The first write creates it."""
+    """A log of at most `bytes_max` bytes, with at least the newest half of that. The first write creates it,
+    and a write after `close` opens it again."""
 
     def __init__(self, path: str, bytes_max: int) -> None:
         self._path = path
@@ -83,7 +84,8 @@ class BoundedLog:
         view = memoryview(data)
         if self._fd < 0:
             os.makedirs(os.path.dirname(self._path), exist_ok=True)
-            self._open(self._path)
+            self._open(self._segment_path())
+        if not self._began_s:
             self._began_s = time.monotonic()
             self._stamp_at_s = self._began_s + _STAMP_S_MIN
             self._first_stamp = self._new_stamp()

@@ -65,14 +65,16 @@ def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> 
     cannot be kept has failed."""
     kept = list(ends)
     for at, end in enumerate(ends):
-        if has_outputs or type(end.result) is KeptResult:
+        outcome = end.result or end.exception
+        if has_outputs or type(outcome) is KeptResult:
             task = first._replace(number=first.number + at)
             try:
                 if has_outputs:
                     store_files(box, task)
-                store_result(box, task, end.result)
+                store_result(box, task, outcome)
             except OSError as error:
-                kept[at] = end if end.result is None else replace(end, result=None, error=cut(str(error)))
+                if end.result is not None:
+                    kept[at] = replace(end, result=None, error=cut(str(error)), is_fault=True)
     return kept
 
 

@@ -15,7 +15,9 @@ from tiflow.exec.data import layout
 from tiflow.exec.linux.trees import create_file
 from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
+    EXECUTOR_FAULT,
     RESULT_INLINE_BYTES_MAX,
+    TRACEBACK_CHARS_MAX,
     BatchResult,
     ErrorText,
     KeptResult,
@@ -38,6 +40,13 @@ class End(Struct, array_like=True, frozen=True):
     cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
     memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
     leaves: bool = False  #: whether a durable job has stopped itself, see `Worker.leave`
+    exception: Result | None = None  #: what the task has raised
+    trace: Annotated[str, Meta(max_length=TRACEBACK_CHARS_MAX)] = ""  #: the agent adds it to the task's log
+    is_fault: bool = False  #: whether the executor has caused the failure, for example by a full disk
+
+    @property
+    def exit_code(self) -> int:
+        return EXECUTOR_FAULT if self.is_fault else 0
 
 
 class DurableEnd(End, frozen=True):

@@ -65,6 +65,7 @@ def event(report: Report) -> pb.TaskEvent:
         stop=report.stop,
         kind=report.kind,
         results=b"" if report.results is None else _encode(report.results),
+        exception=b"" if report.exception is None else _encode(report.exception),
         error=report.error,
         exit_code=report.exit_code,
         final=report.final,

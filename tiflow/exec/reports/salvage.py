@@ -69,14 +69,17 @@ def reports(memory_fd: int, box: str) -> list[Report]:
     first = persist.Task(batch.job_uid, batch.group, start, batch.attempt)
     found = []
     for at, end in enumerate(persist.store_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
-        if batch.has_durable_result and is_only_here(end.result):
-            continue  # the task has not succeeded before its result is on two machines
+        if batch.has_durable_result and is_only_here(end.result or end.exception):
+            continue  # the task has not ended before its outcome is on two machines
         if end.result is not None:
             report = Report(placement, at, at + 1, "succeeded", [end.result])
         elif end.stopped:
             continue  # only the agent knew the reason
         else:
-            report = Report(placement, at, at + 1, "failed", error=end.error, final=end.final)
+            report = Report(
+                placement, at, at + 1, "failed", error=end.error, exit_code=end.exit_code, final=end.final
+            )
+            report.exception = end.exception
         report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
         found.append(report)
     return found

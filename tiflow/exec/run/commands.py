@@ -26,7 +26,7 @@ from tiflow.exec.worker import task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.failures import cut
 from tiflow.spec.items import item_text
-from tiflow.spec.model import Command, Result
+from tiflow.spec.model import EXECUTOR_FAULT, Command, Result
 
 COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
 _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
@@ -172,6 +172,8 @@ class CommandDriver(ProgramDriver[CommandProcess]):
         except Exception as problem:  # noqa: BLE001  see `_describe_problem`
             error = self._describe_problem(run, problem)
             command.note(f"tiflow: {error}")
+            if not outcome.error and isinstance(problem, OSError):
+                outcome.exit_code = EXECUTOR_FAULT
             outcome.error = outcome.error or error
             outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
 
@@ -179,7 +181,7 @@ class CommandDriver(ProgramDriver[CommandProcess]):
 def _explain(command: CommandProcess, outcome: Outcome) -> None:
     """Add the last line of stderr to the outcome of a failed command, and how its sandbox may have caused it."""
     directory = command.run.assignment.spec.directory
-    last_line = command.last_line.text() if outcome.exit_code else ""
+    last_line = command.last_line.text() if outcome.exit_code not in (0, EXECUTOR_FAULT) else ""
     if last_line:
         outcome.last_line = command.box.explain(last_line, directory)
     elif outcome.error:

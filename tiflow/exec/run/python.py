@@ -103,7 +103,17 @@ class PythonDriver(Driver[WorkerProcess]):
             if end.stopped:
                 actions += agent.stopped(slot, run.number, end.run_us, now(), leaves=end.leaves, **used)
             else:
-                actions += agent.failed(slot, run.number, end.error, end.final, end.run_us, now(), **used)
+                actions += agent.failed(
+                    slot,
+                    run.number,
+                    end.error,
+                    end.final,
+                    end.run_us,
+                    now(),
+                    exception=end.exception,
+                    exit_code=end.exit_code,
+                    **used,
+                )
                 self._log_failure(run, end.error)
         if results:
             actions += agent.succeeded(

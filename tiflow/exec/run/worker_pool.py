@@ -20,7 +20,7 @@ from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import Key, WorkerProcess
-from tiflow.spec.model import Call, Python
+from tiflow.spec.model import Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
 #: While jobs come less than RUSH_S apart, there are RUSH_EXTRA more clean processes: a new one is not ready in time.
@@ -234,7 +234,7 @@ class WorkerPool:
 
 def _key(assignment: Assignment) -> Key:
     work = assignment.spec.work
-    assert type(work) is Python or type(work) is Call
+    assert type(work) is Python
     spec = assignment.spec
     files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
     code = (assignment.project, work.code) if type(work) is Python and work.durable else None

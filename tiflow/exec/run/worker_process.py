@@ -28,7 +28,7 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import cut
-from tiflow.spec.model import Call, Limits
+from tiflow.spec.model import Limits
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
@@ -75,7 +75,7 @@ class WorkerProcess:
         self._damaged = False  #: whether a task has overwritten the shared memory
         self._data_dir = context.data_dir
         self._log_bytes_max = context.settings.log_bytes_max
-        self._logs: dict[str, logs.BoundedLog] = {}  #: by stream, of the task `_logged_index`
+        self._logs: dict[tuple[int, str], logs.BoundedLog] = {}  #: of the batch, by task and stream
         self._logged_index = -1  #: task whose logs are open; -1: none
         self._last_line = LastLine()  #: of that task
         self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
@@ -247,6 +247,11 @@ class WorkerProcess:
             return []
         if ends and self._logged_index < self.run.start + self._ends + len(ends):
             self._flush_masks()
+        for index, end in enumerate(ends, self.next_index):
+            if end.trace:  # not through the pipe, whose data a client prints even if it handles the exception
+                log = self._log_of(self.run, index, "stderr")
+                log.write(end.trace.encode())
+                log.close()
         self._read = filled
         self._ends += len(ends)
         explain, directory = self.box.explain, self.run.assignment.spec.directory
@@ -310,14 +315,17 @@ class WorkerProcess:
             return
         if stream == "stderr":
             self._last_line.write(data)
-        if stream not in self._logs:
-            task = self.run.assignment
-            path = logs.log_path(self._data_dir, task.job_uid, task.group, self._logged_index, task.attempt, stream)
-            most = min(task.spec.limits.output_bytes or self._log_bytes_max, self._log_bytes_max)
-            self._logs[stream] = logs.BoundedLog(path, most)
-        self._logs[stream].write(data)
-        if isinstance(self.run.assignment.spec.work, Call):  # a client may show it
+        self._log_of(self.run, self._logged_index, stream).write(data)
+        if self.run.assignment.spec.is_attached:  # a client may show it
             self._recent.add(self.run.assignment.job_uid, self.run.assignment.group, self._logged_index, stream, data)
+
+    def _log_of(self, run: Run, index: int, stream: str) -> logs.BoundedLog:
+        if (index, stream) not in self._logs:
+            task = run.assignment
+            path = logs.log_path(self._data_dir, task.job_uid, task.group, index, task.attempt, stream)
+            most = min(task.spec.limits.output_bytes or self._log_bytes_max, self._log_bytes_max)
+            self._logs[index, stream] = logs.BoundedLog(path, most)
+        return self._logs[index, stream]
 
     def last_line(self, index: int | None) -> str:
         """Return the last line of stderr of the current task."""
@@ -326,13 +334,15 @@ class WorkerProcess:
 
     def _close_logs(self) -> None:
         self._flush_masks()
-        for one in self._logs.values():
-            one.close()
-        self._logs.clear()
+        for stream in streams.NAMES:
+            log = self._logs.get((self._logged_index, stream))
+            if log is not None:
+                log.close()
         self._logged_index = -1
 
     def end_batch(self) -> None:
         self._close_logs()
+        self._logs.clear()
         self._step_calls.forget(self._call_id)
         self._received.clear()
         self.run = None

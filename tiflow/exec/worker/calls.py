@@ -2,25 +2,24 @@
 
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
-from msgspec import Raw, msgpack
+from msgspec import msgpack
 
-from tiflow.errors import TaskStopped
 from tiflow.python import calls, hints, initializer, packing, pickler, script
-from tiflow.python.encoding import Pickled
+from tiflow.python.encoding import CALL, POSITION_BYTES
+from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
-from tiflow.spec.failures import CannotRun, describe, describe_with, traceback_of
-from tiflow.spec.model import Call, Python
+from tiflow.spec.failures import CannotRun, describe_with, traceback_of
+from tiflow.spec.model import Python
 
 FUNCTIONS_MAX = 128  #: functions that a worker process keeps loaded
 
 Function: TypeAlias = Callable[..., Any]
-
-_decode_call = msgpack.Decoder(tuple[int, bytes]).decode
+Arguments: TypeAlias = tuple[Sequence[Any], dict[str, Any]]
 
 
 class Calls:
@@ -30,36 +29,27 @@ class Calls:
         self._fetch: packing.Fetch = lambda blob: packing.read_file(blob_dir(), blob)
         self._loaded: OrderedDict[bytes, Function] = OrderedDict()  #: least recently used first
         self._checked_versions: tuple[str, str] | None = None
-        self._prepared: Call | Python | None = None
+        self._prepared: Python | None = None
         self._initialized = False
 
     def begin(self) -> None:
         """Prepare for the next task."""
         script.begin()
 
-    def find(
-        self, work: Call, item: Raw, mask: Callable[[str], str] | None = None
-    ) -> tuple[Function, tuple[Any, ...]]:
-        """Return the function and arguments that perform the call in `item`. Raises CannotRun."""
+    def find(self, work: Python, item: Any) -> tuple[Function | None, Arguments | None]:
+        """Load the function and the arguments of a task. Return None for either of them if it is not pickled.
+
+        Raises CannotRun and InitializerFailed."""
         self._prepare(work)
         if work.initializer and not self._initialized:
             self._initialize(work.initializer)
-        position, arguments = _decode_call(item)
-        function, (args, kwargs) = self._load_both(work.functions[position], "the arguments", arguments)
-        return calls.call, (function, args, kwargs, TaskStopped, mask)
-
-    def function(self, work: Python, item: Any) -> tuple[Function, Any]:
-        """Return the pickled function of a job, and the decoded item, which is loaded if it is pickled. Raises
-        CannotRun."""
-        self._prepare(work)
-        if type(item) is msgpack.Ext:
-            return self._load_both(work.pickled, "the item", Pickled.of(item).pickle)
-        return self._function(work.pickled, script.Loader()), item
-
-    def item(self, work: Python, item: msgpack.Ext) -> Any:
-        """Load the pickled item of a function that is not pickled. Raises CannotRun."""
-        self._prepare(work)
-        return self._load("the item", Pickled.of(item).pickle)
+        if type(item) is not msgpack.Ext or item.code != CALL:
+            return self._function(work.functions[0], script.Loader()), None
+        data = item.data
+        position, arguments = int.from_bytes(data[:POSITION_BYTES]), data[POSITION_BYTES:]
+        if work.functions:
+            return self._load_both(work.functions[position], "the arguments", arguments)
+        return None, self._load("the arguments", arguments)
 
     def _load_both(self, function: bytes, what: str, arguments: bytes) -> tuple[Function, Any]:
         loader = script.Loader()
@@ -93,7 +83,7 @@ class Calls:
 
         return partial(_load, what, load, package, self._fetch)
 
-    def _prepare(self, work: Call | Python) -> None:
+    def _prepare(self, work: Python) -> None:
         if work is self._prepared:
             return
         versions = (work.python, work.cloudpickle)
@@ -107,13 +97,13 @@ class Calls:
         self._prepared = work
 
     def _initialize(self, pickled: bytes) -> None:
-        function, args = self._load(calls.THE_INITIALIZER, pickled)
         try:
+            function, args = self._load("the initializer", pickled)
             initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
             reason = describe_with(error, hints.add_note(error))
-            raise CannotRun(f"{calls.THE_INITIALIZER} of the pool failed: {reason}") from None
+            raise InitializerFailed(f"the initializer failed: {reason}") from None
         self._initialized = True
 
     def _function(self, pickled: bytes, loader: script.Loader) -> Function:
@@ -127,14 +117,6 @@ class Calls:
             if len(self._loaded) > FUNCTIONS_MAX:
                 self._loaded.popitem(last=False)
         return loaded
-
-
-def encode(value: object) -> bytes:
-    """Encode a result that needs pickle. Raises CannotRun."""
-    try:
-        return calls.encode(value)
-    except Exception as error:  # noqa: BLE001  whatever a __reduce__ raises
-        raise CannotRun(f"the result, of type {type(value).__name__}, cannot be pickled: {describe(error)}") from None
 
 
 def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:

@@ -3,7 +3,7 @@
 import importlib
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.pages import Pages
 from tiflow.python import code, hints, last_resort, packing
-from tiflow.python.encoding import encode_plain
+from tiflow.python.encoding import ARGUMENTS, CALL, SCALARS, encode_plain
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, Python
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, Python
 from tiflow.spec.packs import Pack
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Batch(Struct, array_like=True, frozen=True):
 
     number: int
     job_uid: int
-    spec: GroupSpec  #: `spec.work` is a Python or a Call
+    spec: GroupSpec  #: `spec.work` is a Python
     start: int
     stop: int
     attempt: int
@@ -69,27 +69,27 @@ class Functions:
     def find(self, batch: Batch, index: int) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
-        assert type(work) is Python or type(work) is Call  # isinstance takes longer than a short task
+        assert type(work) is Python  # isinstance takes longer than a short task
         self._blob_dir = batch.blob_dir
         if work.path != self._path:
             self._set_path(work.path, has_env=batch.spec.packages is not None)
-        if type(work) is Python and work.durable:
+        if work.durable:
             return self._durable(batch, work, _decode(batch.items[index - batch.start]))
         if self._calls is not None:
             self._calls.begin()
-        if type(work) is Call:
-            return self._pickle_loader().find(
-                work, batch.items[index - batch.start], batch.mask if batch.spec.secrets else None
-            )
-        assert type(work) is Python
         if batch.items or not batch.blob_dir:
             item = _decode(batch.items[index - batch.start]) if batch.items else index
         else:
             item = index if (raw := self._pages.item(batch.spec, batch.blob_dir, index)) is None else _decode(raw)
-        if work.pickled:
-            return _result, self._pickle_loader().function(work, item)
-        function = self._found.get(work.function) or self._find(work.function)
-        return _result, (function, self._pickle_loader().item(work, item) if type(item) is msgpack.Ext else item)
+        function = arguments = None
+        kind = item.code if type(item) is msgpack.Ext else 0
+        if work.functions or kind == CALL:
+            function, arguments = self._pickle_loader().find(work, item)
+        if function is None:
+            function = self._found.get(work.function) or self._find(work.function)
+        if arguments is None:
+            arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
+        return _result, (function, *arguments, not work.attached)
 
     def _durable(self, batch: Batch, work: Python, item: Any) -> tuple[Callable[..., bytes], Any]:
         """The part of the client that replays jobs is called like a function of the user."""
@@ -101,8 +101,8 @@ class Functions:
         if self._code.pickled and (batch.spec.name == MASTER_GROUP or self._submitted[0] != batch.job_uid):
             self._pickle_loader().begin()  # each replay begins with the same globals of the script
             self._submitted = batch.job_uid, self._load(work, self._code.pickled, self._code.main)
-        if work.pickled:
-            function = self._load(work, work.pickled, self._code.main)
+        if work.functions:
+            function = self._load(work, work.functions[0], self._code.main)
         elif self._code.pickled and work.function == self._code.function:
             function = self._submitted[1]
         else:
@@ -121,7 +121,9 @@ class Functions:
         return (self._found.get(DURABLE) or self._find(DURABLE)), (self._process, attempt, function, item)
 
     def _load(self, work: Python, pickled: bytes, main: bytes) -> Callable[..., Any]:
-        return self._pickle_loader().function(replace(work, pickled=pickled, main=main), None)[0]
+        function, _ = self._pickle_loader().find(replace(work, functions=(pickled,), main=main), None)
+        assert function is not None
+        return function
 
     def _pickle_loader(self) -> "Calls":
         if self._calls is None:
@@ -173,22 +175,27 @@ def warm_up() -> None:
     sys.path.insert(0, directory)
     try:
         _shadowed([directory])
-        _result(Functions()._find("tiflow_warm_up:echo"), _decode(b"\0"))
+        _result(Functions()._find("tiflow_warm_up:echo"), (_decode(b"\0"),), {}, True)
     finally:
         sys.path.remove(directory)
         sys.path_importer_cache.pop(directory, None)
         sys.modules.pop("tiflow_warm_up", None)
 
 
-def _result(function: Callable[[Any], object], item: Any) -> bytes:
-    """Call the function and encode its return value. Raises CannotRun if it cannot be encoded."""
-    value = run(function, item)
-    data = encode_plain(value)
-    if data is not None:
-        return data
-    from tiflow.exec.worker.calls import encode
+def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], is_readable: bool) -> bytes:
+    """Call the function and encode its return value; see `calls.encode`. Raises the errors of pickling, too."""
+    value = run(function, *args, **kwargs)
+    if is_readable or type(value) in SCALARS:
+        data = encode_plain(value)
+        if data is not None:
+            return data
+    from tiflow.python import calls
 
-    return encode(value)
+    try:
+        return calls.encode(value, is_readable=is_readable)
+    except Exception as error:  # whatever a __reduce__ raises
+        error.add_note(f"tiflow: the result, of type {type(value).__name__}, cannot be pickled")
+        raise
 
 
 def _shadowed(own: list[str]) -> list[str]:

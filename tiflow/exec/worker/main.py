@@ -31,14 +31,17 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_limits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import hints, running
+from tiflow.python import running
 from tiflow.python.exiting import exit_code, exit_process
-from tiflow.spec.failures import CannotRun, TryAgain, cut, describe_with, traceback_of
+from tiflow.python.raised import CallFailed, Raised, user_traceback
+from tiflow.spec.failures import CannotRun, cut, is_retried, traceback_of
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
+    DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
+    MASTER_GROUP,
     RESULT_INLINE_BYTES_MAX,
-    Call,
+    TRACEBACK_CHARS_MAX,
     GroupSpec,
     Limits,
     Python,
@@ -48,7 +51,10 @@ from tiflow.spec.model import (
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
-END_BYTES_MAX = 4 * ERROR_CHARS_MAX + 64  #: maximum size of an encoded End
+END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX) + DURABLE_INLINE_BYTES_MAX + 128  #: of an encoded End
+#: A process sends this much of the exceptions of a group to the log, which survives its executor. Further ones are
+#: kept like results of a batch, so that a million failures do not fill the memory of the masters.
+LOGGED_EXCEPTIONS_BYTES = 8 << 20
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
@@ -170,6 +176,7 @@ class Worker:
         self._sent: SentDirectory | None = None  #: the same, if the job has sent files
         self._meter = Meter()
         self._tasks = 0
+        self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
         self._rss_before = 0  #: resident memory after the first batch, in bytes
         self._fd = fd  #: socket to the agent; -1 in children of tasks
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
@@ -259,7 +266,6 @@ class Worker:
         words, memory, streams = self._words, self._memory, self._streams
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
-        is_pool = type(batch.spec.work) is Call
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         notify_ns = boot_ns() + NOTIFY_NS
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
@@ -281,7 +287,7 @@ class Worker:
             notify = index != last and boot_ns() >= notify_ns
             try:
                 search = has_files or notify or index == last or count == 1
-                self._files.flush(search=search, may_have_raised=is_pool or result.result is None)
+                self._files.flush(search=search, may_have_raised=result.result is None)
             except OSError as error:
                 result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
             if has_files:
@@ -320,7 +326,7 @@ class Worker:
         return rss - self._rss_before > self._settings.growth_bytes_max
 
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
-        self._number, running.group, running.failures = batch.number, batch.spec, batch.failures
+        self._number, running.group = batch.number, batch.spec
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
@@ -347,18 +353,18 @@ class Worker:
         """Store the output files of a task."""
         kept = layout.new_files(self._settings.box, index, batch.attempt)
         start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
-        is_pool = type(batch.spec.work) is Call
+        is_pool = batch.spec.is_attached
         try:
             for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared, is_pool):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
-            return self._fail(end, f"the executor cannot store the files of this task: {error}")
+            return self._fail(end, f"the executor cannot store the files of this task: {error}", is_fault=True)
         return end
 
-    def _fail(self, end: End, text: str) -> End:
+    def _fail(self, end: End, text: str, *, is_fault: bool = False) -> End:
         """Log an error after the function has ended. It fails a task that has succeeded so far."""
         self._streams.write_error(f"tiflow: {text}\n")
-        return end if end.error or end.stopped else End(None, end.run_us, cut(text))
+        return end if end.error or end.stopped else End(None, end.run_us, cut(text), is_fault=is_fault)
 
     def _on_sigterm(self, signum: int, frame: object) -> None:
         if os.getpid() != self._pid:  # a child process of the task: use the default action
@@ -380,7 +386,7 @@ class Worker:
         return end
 
     def _run_stoppable_task(self, batch: Batch, index: int) -> End:
-        run_us = 0
+        run_us, trace = 0, ""
         try:
             self._stoppable = True
             if self._words[STOP] >= batch.number:  # SIGTERM arrived just before
@@ -388,14 +394,15 @@ class Worker:
                 raise TaskStopped
             end = self._run_task(batch, index)
             self._stoppable = False
-            run_us = end.run_us
+            run_us, trace = end.run_us, end.trace
         except TaskStopped:  # raised outside of the task's function; inside, `_run_task` catches it
             self._stoppable = False
         # also if the function has ignored the exception: its return value does not count
-        return End(None, run_us, stopped=True) if self.stopped else end
+        return End(None, run_us, stopped=True, trace=trace) if self.stopped else end
 
     def _run_task(self, batch: Batch, index: int) -> End:
         started_ns = time.monotonic_ns()
+        is_calling = False  # whether an exception comes from the user's code
         try:
             if self._sent is not None:
                 self._sent.begin(batch, index)
@@ -407,12 +414,14 @@ class Worker:
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:
+                is_calling = True
                 value = function(*arguments)
             except SystemExit as error:
                 self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
                 if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
                     raise
                 value = _NONE
+            is_calling = False
             if len(unfinished.threads) > 1 and unfinished.threads != older:
                 self._join_threads(batch, older.values())
             result: Result = value
@@ -424,13 +433,36 @@ class Worker:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
             if isinstance(error, CannotRun | ResultTooLarge):
                 return End(None, 0, cut(batch.mask(str(error))), final=True)
-            if isinstance(error, TryAgain):  # without a traceback, which would appear in the client's terminal
-                return End(None, (time.monotonic_ns() - started_ns) // 1_000, cut(batch.mask(str(error))))
-            remedy = hints.add_note(error)
-            if not (self.stopped and type(batch.spec.work) is Call):  # it would appear in the client's terminal
-                self._streams.write_error(traceback_of(error))
             run_us = (time.monotonic_ns() - started_ns) // 1_000
-            return End(None, run_us, cut(batch.mask(describe_with(error, remedy))))
+            if isinstance(error, OSError) and not is_calling:
+                return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
+            return self._raised(batch, index, error, run_us)
+
+    def _raised(self, batch: Batch, index: int, error: BaseException, run_us: int) -> End:
+        """Return the End of a task that has raised an exception."""
+        mask = batch.mask if batch.spec.secrets else None
+        if self.stopped:
+            return End(None, run_us, trace=user_traceback(error, mask))
+        if isinstance(error, CallFailed):
+            raised, final = error.raised, error.final
+        else:
+            raised, final = Raised.capture(error, mask), not is_retried(error, batch.spec.retry)
+        end = End(None, run_us, raised.description, final, trace=raised.trace)
+        if isinstance(error, CallFailed) and batch.spec.name != MASTER_GROUP:  # its step has the exception
+            return end
+        return replace(end, exception=self._write_exception(batch, index, raised))
+
+    def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
+        data, group = raised.encode(), (batch.job_uid, batch.spec.name)
+        logged_bytes = self._logged[1] if self._logged[0] == group else 0
+        if len(data) <= DURABLE_INLINE_BYTES_MAX and logged_bytes < LOGGED_EXCEPTIONS_BYTES:
+            self._logged = group, logged_bytes + len(data)
+            return data
+        try:
+            return self._result_writer.write(*group, index, batch.attempt, data)
+        except (OSError, ResultTooLarge) as problem:
+            self._streams.write_error(f"tiflow: the exception of this task is only described: {problem}\n")
+            return Raised(raised.description).encode()
 
     def _write_result(self, batch: Batch, index: int, value: bytes) -> Result:
         """A durable result waits for room, because its task must not run again. A stop of the task ends the wait."""

@@ -47,7 +47,7 @@ def pack_for_mirror(archive: Tables) -> bytes:
     errors = {}
     for key, group in archive.groups.items():
         for number, row in archive.results.of_group(job.uid, group.name, failed_only=True):
-            errors[job.uid, number] = replace(row, results=b"")
+            errors[job.uid, number] = replace(row, results=b"", exception=b"")
         if group.spec is not None:
             archive.groups[key] = replace(group, spec=replace(group.spec, items=()))
     archive.results = ResultTable()

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tiflow.errors import redact
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import Call, Command, Framework, JobSpec, Python, Work
+from tiflow.spec.model import Command, Framework, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
 from tiflow.views.records import TaskInfo
 
@@ -56,7 +56,5 @@ def _outline(work: Work) -> Work:
             return Command(tuple(map(redact, work.argv)), cwd=work.cwd, result=work.result)
         case Python():
             return Python(work.function)
-        case Call():
-            return Call(())
         case Framework():
             return Framework(work.type, work.kind)

@@ -5,7 +5,7 @@ from typing import TypeAlias
 
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commit import State
-from tiflow.spec.model import Call, Command, GroupSpec, Millis, Python
+from tiflow.spec.model import Command, GroupSpec, Millis, Python
 
 TASK_US_WEIGHT = 0.3  #: weight of the newest batch in the moving average of task times
 BACKLOG_US = 100_000  #: work in the backlog of each slot, so that no slot idles during a round trip, in microseconds
@@ -23,7 +23,7 @@ _Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: job uid, group or pick
 
 def is_small(spec: GroupSpec) -> bool:
     """Whether the run time of a group is estimated from those of other jobs."""
-    return spec.count == 1 and type(spec.work) in (Python, Command)
+    return spec.count == 1 and type(spec.work) in (Python, Command) and not spec.is_attached
 
 
 class TaskTimes:
@@ -85,7 +85,9 @@ class TaskTimes:
 
 
 def _key(uid: int, spec: GroupSpec) -> _Key:
-    return uid, spec.work.functions if type(spec.work) is Call else spec.name
+    if isinstance(spec.work, Python) and spec.work.attached:
+        return uid, spec.work.functions or spec.work.function
+    return uid, spec.name
 
 
 def _code(spec: GroupSpec) -> int:

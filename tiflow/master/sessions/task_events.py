@@ -7,7 +7,18 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import LIMITS
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.spec.failures import cut
-from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, BatchResult, Blob, KeptResult, decode_results
+from tiflow.spec.model import (
+    AMOUNT_MAX,
+    DURABLE_INLINE_BYTES_MAX,
+    ERROR_CHARS_MAX,
+    EXECUTOR_FAULT,
+    BatchResult,
+    Blob,
+    KeptResult,
+    Result,
+    decode_exception,
+    decode_results,
+)
 
 _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
@@ -16,13 +27,21 @@ def task_event(event: pb.TaskEvent) -> TaskEvent:
     """Convert an event. Tasks with unreadable results have failed, since another attempt may succeed elsewhere."""
     if event.results and (problem := _results_problem(event)):
         error = f"its executor reported results that cannot be read: {problem}"
-        return TaskEvent(event.placement, event.start, event.stop, "failed", error=error[:ERROR_CHARS_MAX])
+        return TaskEvent(
+            event.placement,
+            event.start,
+            event.stop,
+            "failed",
+            error=error[:ERROR_CHARS_MAX],
+            exit_code=EXECUTOR_FAULT,
+        )
     return TaskEvent(
         placement=event.placement,
         start=event.start,
         stop=event.stop,
         kind=event.kind,
         results=event.results,
+        exception=event.exception if _is_valid_exception(event.exception) else b"",
         error=event.error and cut(event.error[:ERROR_CHARS_MAX]),
         exit_code=event.exit_code,
         final=event.final,
@@ -45,9 +64,24 @@ def _results_problem(event: pb.TaskEvent) -> str:
 
 
 def _count_single(data: bytes) -> int:
-    """Raises ValueError. The archive could not read back the name of a blob that is invalid."""
+    """Raises ValueError."""
     results = decode_results(data)
     for result in results:
-        if isinstance(result, KeptResult) and result.is_blob:
-            convert(result.blob, Blob)
+        _check_blob(result)
     return len(results)
+
+
+def _is_valid_exception(data: bytes) -> bool:
+    if not 0 < len(data) <= 2 * DURABLE_INLINE_BYTES_MAX:
+        return False
+    try:
+        _check_blob(decode_exception(data))
+    except ValueError:
+        return False
+    return True
+
+
+def _check_blob(result: Result) -> None:
+    """Raises ValueError. The archive could not read back the name of a blob that is invalid."""
+    if isinstance(result, KeptResult) and result.is_blob:
+        convert(result.blob, Blob)

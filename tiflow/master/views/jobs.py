@@ -111,7 +111,7 @@ def first_that_fit(rows: list[tuple[int, ResultRow]]) -> list[tuple[int, ResultR
     """Return as many rows as fit into one message, at least one."""
     size = 0
     for count, (_, row) in enumerate(rows):
-        size += len(row.results)
+        size += len(row.results) + len(row.exception)
         if size > UPDATE_BYTES and count:
             return rows[:count]
     return rows
@@ -152,6 +152,7 @@ def ended_info(state: Tables, number: int, row: ResultRow) -> Ended:
         row=number,
         address=address,
         results=row.results,
+        exception=row.exception,
     )
 
 

@@ -10,6 +10,7 @@ from tiflow.base.counting import has_more_values
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.views.jobs import check_task
+from tiflow.python.encoding import ARGUMENTS
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.query.grid import chunks_of, grid, ranges_in
@@ -121,13 +122,16 @@ def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> l
 
 def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
     """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
-    if not spec.items or not isinstance(spec.work, Command | Python):
+    if not spec.items or spec.is_attached or not isinstance(spec.work, Command | Python):
         return []
     return [shown_item(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
 
 
 def shown_item(item: Raw) -> str:
     try:
+        value = None if has_more_values(item) else msgpack.decode(item)
+        if isinstance(value, msgpack.Ext) and value.code == ARGUMENTS:
+            item = Raw(value.data)
         return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
-    except ValueError:
+    except (ValueError, TypeError, RecursionError):
         return ""  # a pickle

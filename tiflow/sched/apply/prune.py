@@ -22,7 +22,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.quota import memory_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import DEFAULT_PROJECT, Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
+from tiflow.spec.model import DEFAULT_PROJECT, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
 ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
@@ -160,10 +160,8 @@ def group_size(spec: GroupSpec) -> int:
     match spec.work:
         case Command(argv):
             size += sum(map(len, argv))
-        case Python(pickled=pickled, main=main, code=code):
-            size += len(pickled) + len(main) + len(code)
-        case Call(functions, main=main, initializer=initializer):
-            size += sum(map(len, functions)) + len(main) + len(initializer)
+        case Python(functions=functions, main=main, code=code, initializer=initializer):
+            size += sum(map(len, functions)) + len(main) + len(code) + len(initializer)
         case Framework(config=config):
             size += len(config)
     return size

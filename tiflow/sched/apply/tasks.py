@@ -19,7 +19,7 @@ from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placem
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
-from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, Millis, RetryPolicy
+from tiflow.spec.model import AMOUNT_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, GroupSpec, Millis, RetryPolicy
 
 
 def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
@@ -420,6 +420,15 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
     job = draft.job(placement.uid)
     assert job is not None, f"placement {placement.id} has no job"
     spec = group_spec(job, group)
+    error = event.error or f"exit code {event.exit_code}"
+    if event.exit_code == NOT_STARTED:
+        record_failed_start(draft, draft.state.executors[placement.executor], group, error)
+    if not group.closed and _is_free_fault(draft, placement, spec, event):
+        _log_attempts(draft, placement, bits, "failed", error, again=True)
+        pause_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, 1)
+        due_at_ms = draft.state.now_ms + min(pause_ms, draft.state.limits.fault_backoff_ms)
+        _add_retries(draft, placement, bits, due_at_ms, placement.failures, (*placement.lost_on, placement.executor))
+        return
     healthy = 0 < (spec.retry.backoff_reset_s or 0) * 1_000 <= event.run_ms
     failures = 1 if healthy else placement.failures + 1
     again = bits
@@ -428,9 +437,6 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
     elif job.spec.retries_max is not None:
         again = lowest(bits, job.spec.retries_max - job.retries)
         draft.jobs[job.id] = replace(job, retries=job.retries + again.bit_count())
-    error = event.error or f"exit code {event.exit_code}"
-    if event.exit_code == NOT_STARTED:
-        record_failed_start(draft, draft.state.executors[placement.executor], group, error)
     if again:
         _log_attempts(draft, placement, again, "failed", error, again=True)
         wait_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, failures)
@@ -440,11 +446,18 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
         _fail(draft, placement, bits & ~again, error, event)
 
 
+def _is_free_fault(draft: Draft, placement: Placement, spec: GroupSpec, event: TaskEvent) -> bool:
+    """Whether the executor has caused a failure, which then counts like a loss: the tasks run again, preferably
+    elsewhere. If that happens again and again, the tasks are the likely cause, and the usual rule applies."""
+    is_fault = event.exit_code in (NOT_STARTED, EXECUTOR_FAULT) and not event.final
+    return is_fault and spec.retry.attempts != 0 and len(placement.lost_on) < draft.state.limits.faults_free
+
+
 def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
     """Whether a retry cannot help, according to the executor or the retry policy."""
     if event.final:
         return True
-    has_exited = isinstance(spec.work, Command) and event.exit_code not in (0, NOT_STARTED)
+    has_exited = isinstance(spec.work, Command) and 0 < event.exit_code < NOT_STARTED
     return has_exited and bool(spec.retry.retry_on) and event.exit_code not in spec.retry.retry_on
 
 
@@ -535,5 +548,6 @@ def _add_row(
         draft.state.wall_ms,
         cpu_us=event.cpu_us if event else 0,
         memory_bytes=event.memory_bytes if event else 0,
+        exception=event.exception if event else b"",
     )
     draft.jobs[job.id] = replace(job, result_rows=job.result_rows + 1)

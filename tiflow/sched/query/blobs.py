@@ -7,7 +7,7 @@ from tiflow.sched.state.model import Job, JobState, Schedule, group_spec, job_st
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import Blob, GroupSpec, KeptResult, decode_results
+from tiflow.spec.model import Blob, GroupSpec, KeptResult, decode_exception, decode_results
 from tiflow.spec.steps import END
 
 
@@ -57,15 +57,15 @@ def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:
 
 
 def result_blobs(state: Tables, job: Job) -> dict[int, Blob]:
-    """Return the durable results of a job that are blobs, by the number of their row."""
+    """Return the durable results and exceptions of a job that are blobs, by the number of their row."""
     found = {}
     for group in state.groups_of(job):
-        if not (group.succeeded == 1 and group_spec(job, group).has_durable_result):
+        if not (group.succeeded + group.failed == 1 and group_spec(job, group).has_durable_result):
             continue
         for number, row in state.results.of_group(job.uid, group.name):
-            if not row.results or row.rerun:
+            if not (row.results or row.exception) or row.rerun:
                 continue
-            (result,) = decode_results(row.results)
+            result = decode_results(row.results)[0] if row.results else decode_exception(row.exception)
             if isinstance(result, KeptResult) and result.is_blob:
                 found[number] = result.blob
     return found

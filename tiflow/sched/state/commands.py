@@ -163,6 +163,7 @@ class TaskEvent(Record, frozen=True):
     run_ms: Millis = 0  #: approximate run time of each task; 0: unknown
     cpu_us: int = 0  #: CPU time of all tasks together
     memory_bytes: int = 0  #: highest resident memory of a task
+    exception: bytes = b""  #: what each of the failed tasks has raised, as an encoded `model.Result`
 
 
 class TaskEvents(Record, frozen=True, tag=7):

@@ -40,6 +40,10 @@ class ClusterLimits(Record, frozen=True):
     #: a task that was lost on this many different executors fails, because it may be the cause of their crashes
     lost_executors_max: int = 5
     losses_max: int = 10  #: a task that was lost this often fails, even if always on the same executor
+    #: attempts that do not count if their executor fails them, for example because it cannot start a process. Losses
+    #: use these up, too
+    faults_free: int = 2
+    fault_backoff_ms: int = 1_000  #: longest pause after such an attempt
     lost_reset_ms: int = 60_000  #: a member of a framework job that ran this long did not crash its executor
     failures_free: int = 2  #: failures of an executor that do not exclude it, because hosts restart
     failures_kept_ms: int = 600_000  #: time without a failure after which earlier ones are forgotten

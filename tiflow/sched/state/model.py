@@ -285,7 +285,7 @@ class Retry(Record, frozen=True):
     attempt: int  #: number of the next attempt
     due_at_ms: Millis  #: log time at which they may be placed
     failures: int = 0  #: number of earlier attempts that failed
-    lost_on: tuple[str, ...] = ()  #: uid of the executor of each attempt that was lost
+    lost_on: tuple[str, ...] = ()  #: uid of the executor of each attempt that was lost or met a fault there
     stop: int = 0
 
     @property
@@ -511,6 +511,7 @@ class ResultRow(Record, frozen=True):
     rerun: bytes = b""  #: bit set, little endian, of the tasks that run again because their result was lost
     cpu_us: int = 0  #: CPU time of the whole range
     memory_bytes: int = 0  #: highest resident memory of a task
+    exception: bytes = b""  #: see commands.TaskEvent.exception
 
     @property
     def rerun_bits(self) -> int:

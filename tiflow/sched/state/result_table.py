@@ -198,7 +198,7 @@ def size_of(rows: Iterable[ResultRow | None]) -> int:
 
 
 def _size(row: ResultRow | None) -> int:
-    return 0 if row is None else ROW_BYTES + len(row.results) + len(row.error)
+    return 0 if row is None else ROW_BYTES + len(row.results) + len(row.error) + len(row.exception)
 
 
 def _count(rows: Rows) -> int:

@@ -178,7 +178,7 @@ def _spec_size(record: Job | Group) -> int:
 
 
 def _result_size(row: tuple[int, int, ResultRow]) -> int:
-    return len(row[2].results) + len(row[2].error)
+    return len(row[2].results) + len(row[2].error) + len(row[2].exception)
 
 
 def _step_size(row: tuple[int, Step]) -> int:

@@ -1,0 +1,158 @@
+"""The exception of a call, on its way from the worker process to the client.
+
+The exception and its causes are pickled, which keeps their types and attributes. A description and the traceback
+travel with them as text, for the task's log and for readers that cannot load the pickles.
+"""
+
+import pickle
+import traceback
+from collections.abc import Callable
+from concurrent.futures import BrokenExecutor
+from contextlib import suppress
+from itertools import pairwise
+from types import TracebackType
+from typing import TypeAlias
+
+from msgspec import Struct, msgpack
+
+from tiflow.errors import RemoteError, redact
+from tiflow.python import hints
+from tiflow.python.encoding import RAISED
+from tiflow.spec.failures import cut, describe, describe_with
+from tiflow.spec.model import TRACEBACK_CHARS_MAX
+
+Mask: TypeAlias = Callable[[str], str]  #: hides the secrets in a text
+
+CAUSES_MAX = 8
+_OMITTED = "\n[…]\n"
+#: modules whose frames are left out of tracebacks: before the first frame of the user, and after it
+_LEADING_FRAMES = ("tiflow.exec.", "tiflow.python.", "tiflow.sdk.", "tiflow.replay.", "asyncio.", "contextvars")
+_INNER_FRAMES = ("tiflow.python.calls", "tiflow.sdk.task", "tiflow.sdk.workflow", "tiflow.replay.")
+
+
+class RemoteTraceback(Exception):
+    """The traceback in the worker process. It is the last cause of the exception that a client raises."""
+
+    def __str__(self) -> str:
+        return f'\n"""\n{self.args[0]}"""'
+
+
+class InitializerFailed(BrokenExecutor):
+    """The initializer of `Client.executor` has raised an exception, so none of its calls can run."""
+
+
+class Raised(Struct, array_like=True, frozen=True):
+    """An exception that a call has raised."""
+
+    description: str  #: `Type: message`
+    trace: str = ""
+    pickles: tuple[bytes, ...] = ()  #: the exception, followed by its causes, as far as they can be pickled
+
+    @classmethod
+    def capture(cls, error: BaseException, mask: Mask | None = None) -> "Raised":
+        """Record an exception. Its attributes that cannot be pickled become None."""
+        description = describe_with(error, hints.add_note(error))
+        trace = user_traceback(error, mask)
+        pickles: list[bytes] = []
+        link: BaseException | None = error
+        while link is not None and len(pickles) <= CAUSES_MAX and not isinstance(link, RemoteTraceback):
+            pickled = _pickle(link, mask) or _pickle_repaired(link, mask)
+            if not pickled:
+                break
+            pickles.append(pickled)
+            link = link.__cause__
+        return cls(cut(mask(description) if mask else description), trace, tuple(pickles))
+
+    @classmethod
+    def decode(cls, data: bytes) -> "Raised":
+        """The reverse of `encode`. It loads no pickles. Raises ValueError."""
+        return _decode(_decode_extension(data).data)
+
+    def encode(self) -> bytes:
+        return msgpack.encode(msgpack.Ext(RAISED, msgpack.encode(self)))
+
+    def load(self) -> BaseException:
+        """Return the exception with its own type or, if that cannot be loaded here, as a RemoteError."""
+        chain: list[BaseException] = []
+        with suppress(Exception):  # a missing module, or whatever a constructor raises
+            for pickled in self.pickles:
+                loaded = pickle.loads(pickled)
+                if not isinstance(loaded, BaseException):
+                    break
+                chain.append(loaded)
+        if not chain:
+            chain.append(RemoteError(self.description))
+        if self.trace:
+            chain.append(RemoteTraceback(self.trace))
+        for effect, cause in pairwise(chain):
+            BaseException.__setattr__(effect, "__cause__", cause)  # a frozen dataclass refuses an assignment
+        return chain[0]
+
+
+class CallFailed(BaseException):
+    """Ends a task of a workflow with an exception that was already captured."""
+
+    def __init__(self, raised: Raised, *, final: bool) -> None:
+        super().__init__(raised.description)
+        self.raised, self.final = raised, final
+
+
+_decode = msgpack.Decoder(Raised).decode
+_decode_extension = msgpack.Decoder(msgpack.Ext).decode
+
+
+def user_traceback(error: BaseException, mask: Mask | None = None) -> str:
+    """Return the traceback of an exception without the frames of tiflow, redacted and shortened."""
+    try:
+        text = "".join(traceback.format_exception(type(error), error, _user_frames(error)))
+    except Exception:  # noqa: BLE001  the user's __str__ and __repr__
+        text = f"{describe(error)}\n"
+    if mask is not None:
+        text = mask(text)
+    text = redact(text).encode("utf-8", "backslashreplace").decode()
+    if len(text) <= TRACEBACK_CHARS_MAX:
+        return text
+    half = (TRACEBACK_CHARS_MAX - len(_OMITTED)) // 2
+    return text[:half] + _OMITTED + text[-half:]
+
+
+def _user_frames(error: BaseException) -> TracebackType | None:
+    kept, trace = list[TracebackType](), error.__traceback__
+    while trace:
+        if not str(trace.tb_frame.f_globals.get("__name__")).startswith(_INNER_FRAMES if kept else _LEADING_FRAMES):
+            kept.append(trace)
+        trace = trace.tb_next
+    for one in reversed(kept):
+        trace = TracebackType(trace, one.tb_frame, one.tb_lasti, one.tb_lineno)
+    return trace
+
+
+def _pickle(value: object, mask: Mask | None) -> bytes:
+    """Return b"" if the value cannot be pickled, or if it contains a secret: viewers can read outcomes."""
+    try:
+        from tiflow.python import pickler  # imported late: functions with plain values do not need cloudpickle
+
+        pickled = pickler.dumps(value)
+    except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+        return b""
+    if mask is not None:
+        text = pickled.decode(errors="replace")
+        if mask(text) != text:
+            return b""
+    return pickled
+
+
+def _pickle_repaired(error: BaseException, mask: Mask | None) -> bytes:
+    """Pickle an exception without the parts that prevent it, such as a connection, so that it keeps its type."""
+
+    def repaired(value: object) -> object:
+        if mask is not None and type(value) is str:
+            return mask(value)
+        return value if _pickle(value, mask) else None
+
+    with suppress(Exception):  # `args` may be a property
+        error.args = tuple(map(repaired, error.args))
+    attributes = vars(error)
+    for name, value in attributes.items():
+        attributes[name] = repaired(value)
+    return _pickle(error, mask)
