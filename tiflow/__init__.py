@@ -53,6 +53,7 @@ __all__ = [
     "FailedPrecondition",
     "Finding",
     "FollowUpInfo",
+    "Future",
     "GroupProgress",
     "Handle",
     "HoldInfo",
@@ -105,7 +106,6 @@ __all__ = [
     "TokenInfo",
     "Unauthenticated",
     "Unavailable",
-    "Workers",
     "Workflow",
     "__version__",
     "as_completed",
@@ -118,7 +118,6 @@ __all__ = [
     "sleep",
     "task",
     "wait",
-    "workers",
     "workflow",
 ]
 
@@ -127,6 +126,7 @@ _WITHOUT_CLIENT = {
     "Limits": "tiflow.spec.model",
     "PlacementPolicy": "tiflow.spec.model",
     "RetryPolicy": "tiflow.spec.model",
+    "Future": "tiflow.python.future",
     "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",
     "task": "tiflow.sdk.task",

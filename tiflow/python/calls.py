@@ -19,6 +19,7 @@ from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plai
 from tiflow.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.raised import Raised
 from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
 from tiflow.spec.model import INLINE_BYTES_MAX
 
@@ -28,7 +29,7 @@ PARTS_MAX = 64  #: arguments that are stored separately
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
-_FUNCTIONS = (FunctionType, BuiltinFunctionType)
+_FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
 _decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str]).decode  # a `Pickled`, without copies
 
 
@@ -130,10 +131,7 @@ def has_name(function: object) -> bool:
     module = getattr(function, "__module__", None)
     if module is None or module in MAIN_NAMES:
         return False
-    found: object = sys.modules.get(module)
-    for part in getattr(function, "__qualname__", "").split("."):
-        found = getattr(found, part, None)
-    return found is function
+    return find_by_name(function) is function
 
 
 def misfit(python: str, cloudpickle_version: str) -> str:

@@ -27,7 +27,7 @@ CAUSES_MAX = 8
 _OMITTED = "\n[…]\n"
 #: modules whose frames are left out of tracebacks: before the first frame of the user, and after it
 _LEADING_FRAMES = ("tiflow.exec.", "tiflow.python.", "tiflow.sdk.", "tiflow.replay.", "asyncio.", "contextvars")
-_INNER_FRAMES = ("tiflow.python.calls", "tiflow.sdk.task", "tiflow.sdk.workflow", "tiflow.replay.")
+_INNER_FRAMES = ("tiflow.python.calls", "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")
 
 
 class RemoteTraceback(Exception):
