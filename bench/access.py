@@ -69,7 +69,7 @@ def main() -> None:
             callers = {"certificate": admin} if kind == "tls" else {}
             for name, projects in (("token", []), ("token for one project", ["default"])):
                 token = admin.tokens.create("user", "viewer", projects=projects)
-                callers[name] = tiflow.Client(cluster.master_addrs, token=token)
+                callers[name] = tiflow.connect(cluster.master_addrs, token=token)
             for name, client in ({"nothing is checked": admin} if kind == "insecure" else callers).items():
                 times = (measure(cluster, client, at_once) for at_once in (1, AT_ONCE))
                 print(f"{kind:10}{name:22}" + "".join(f"{one:14.1f}" for one in times))

@@ -114,9 +114,9 @@ def main() -> None:
     parts = {part.__name__: part for part in (latency, steps, replay, waiting)}
     for name in sys.argv[1:] or parts:
         # with a variable, the processes are not forked from this one, so they have their own memory
-        with Cluster(MASTERS, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.cluster(cluster.master_addrs) as it:
+        with Cluster(MASTERS, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.connect(cluster.master_addrs) as it:
             sys.path[:] = [entry for entry in sys.path if entry != os.getcwd()]  # the jobs need none of the tests
-            parts[name](cluster, it.client)
+            parts[name](cluster, it)
 
 
 if __name__ == "__main__":

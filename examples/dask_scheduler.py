@@ -11,7 +11,7 @@ def square(x):
     return x * x
 
 
-with tiflow.cluster() as cluster, dask.config.set(scheduler=cluster.executor()):
+with tiflow.connect() as client, dask.config.set(scheduler=client.executor()):
     x = da.arange(1_000_000, chunks=100_000)
     print((x - x.mean()).max().compute())
     print(dask.delayed(sum)([square(n) for n in range(100)]).compute())

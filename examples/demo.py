@@ -67,7 +67,7 @@ def main() -> int:
 
 
 def run(timeline: Timeline, cluster: dict[str, Any], paths: list[str], expected: Counter[str]) -> int:
-    with tiflow.Client(cluster["master_addrs"]) as client:
+    with tiflow.connect(cluster["master_addrs"]) as client:
         job = client.run_python("wordcount:count_words", paths, id="wordcount", path=[str(HERE)])
         timeline.print(f"submitted job {job.id}: one task per file")
         started_s = time.monotonic()

@@ -28,6 +28,6 @@ async def primes(request):
 app = web.Application()
 app.router.add_get(r"/primes/{below:\d{1,9}}", primes)
 
-with tiflow.cluster():
+with tiflow.connect():
     count_primes.submit(0).result()  # the first call waits for the leader, which would block the event loop
     web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]) if sys.argv[1:] else 8080)

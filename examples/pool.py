@@ -19,7 +19,7 @@ def lines(path: str) -> int:
 
 def main() -> None:
     paths = sorted(map(str, Path(sysconfig.get_path("stdlib")).glob("*.py")))
-    with tiflow.Client(os.environ.get("TIFLOW_MASTER_ADDRS", "127.0.0.1:10240")).executor() as pool:
+    with tiflow.connect(os.environ.get("TIFLOW_MASTER_ADDRS", "127.0.0.1:10240")).executor() as pool:
         counts = dict(zip(paths, pool.map(lines, paths, chunksize=10), strict=True))
         longest = sorted(paths, key=counts.__getitem__)[-10:]
 

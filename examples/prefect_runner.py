@@ -43,7 +43,7 @@ for _kind in BaseAnnotation.__subclasses__():  # without this, `quote(x)` is unp
 
 
 class TiflowTaskRunner(TaskRunner):
-    """Runs the tasks of each flow run in a pool of the cluster that `tiflow.cluster()` finds or starts.
+    """Runs the tasks of each flow run in a pool of the cluster that `tiflow.connect()` finds or starts.
 
     The arguments are `tiflow.PoolOptions`. They are checked when the flow submits its first task.
     """
@@ -51,7 +51,7 @@ class TiflowTaskRunner(TaskRunner):
     def __init__(self, **options: Unpack[tiflow.PoolOptions]) -> None:
         super().__init__()
         self._options, self._lock = options, threading.Lock()
-        self._cluster: tiflow.Cluster | None = None
+        self._client: tiflow.Client | None = None
         self._pool: tiflow.PoolExecutor | None = None
 
     def duplicate(self) -> Self:
@@ -66,8 +66,8 @@ class TiflowTaskRunner(TaskRunner):
         if not self._started:
             raise RuntimeError("the task runner is not started; pass it to a flow, as in @flow(task_runner=...)")
         with self._lock:  # not in __enter__, which Prefect also calls in the worker, for each task
-            self._cluster = self._cluster or tiflow.cluster()
-            self._pool = pool = self._pool or self._cluster.executor(**self._options)
+            self._client = self._client or tiflow.connect()
+            self._pool = pool = self._pool or self._client.executor(**self._options)
         run = {"task": task, "task_run_id": uuid.uuid4()}
         flow = FlowRunContext.get()  # without the URL of its temporary server, each worker would start another one
         with temporary_settings({PREFECT_API_URL: str(flow.client.api_url)} if flow else {}):
@@ -76,10 +76,10 @@ class TiflowTaskRunner(TaskRunner):
         return _Future(run["task_run_id"], pool.submit(_run_task, **run, **inputs))
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-        cluster, self._cluster, self._pool = self._cluster, None, None
+        client, self._client, self._pool = self._client, None, None
         super().__exit__(kind, error, trace)
-        if cluster is not None:
-            cluster.__exit__(kind, error, trace)
+        if client is not None:
+            client.close(cancel=error is not None)
 
 
 class _Future(PrefectConcurrentFuture):

@@ -13,6 +13,6 @@ def total(numbers):
     return sum(numbers)
 
 
-with tiflow.cluster():  # yours, or one that it starts on this machine
+with tiflow.connect():  # yours, or one that it starts on this machine
     squares = square.map(range(100))  # futures
     print(total.submit(squares).result())  # begins when all squares are there

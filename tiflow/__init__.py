@@ -17,9 +17,9 @@ Example::
     def square(x):
         return x * x
 
-    with tiflow.cluster() as cluster:
+    with tiflow.connect() as client:
         print(tiflow.gather(square.map(range(10))))
-        cluster.client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
+        client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
@@ -38,7 +38,6 @@ __all__ = [
     "BrokenPool",
     "CallOptions",
     "Client",
-    "Cluster",
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
@@ -108,7 +107,7 @@ __all__ = [
     "Workflow",
     "__version__",
     "as_completed",
-    "cluster",
+    "connect",
     "current",
     "gather",
     "load_job",

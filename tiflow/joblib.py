@@ -5,7 +5,7 @@ Example::
     import joblib
     import tiflow.joblib
 
-    with tiflow.cluster(), joblib.parallel_config(backend="tiflow"):
+    with tiflow.connect(), joblib.parallel_config(backend="tiflow"):
         print(joblib.Parallel()(joblib.delayed(pow)(2, n) for n in range(10)))
 
 Further arguments of `parallel_config` are `PoolOptions`.
@@ -21,13 +21,14 @@ from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
 from tiflow.client.calls.pool import PoolExecutor
-from tiflow.client.connection import Cluster, current
+from tiflow.client.client import Client
+from tiflow.client.connect import current_client
 from tiflow.client.submission import usable_slots
 
 
 @dataclass
 class _Run:
-    cluster: Cluster
+    client: Client
     options: dict[str, Any]
     pool: PoolExecutor | None = None  #: once there is a call
 
@@ -52,17 +53,17 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise ValueError("n_jobs = 0: must be a number of calls that run at the same time, or -1 for all slots")
         if n_jobs is None or n_jobs > 0:
             return n_jobs or 1
-        return max(2, usable_slots(current().client._masters, ()) + 1 + n_jobs)
+        return max(2, usable_slots(current_client()._masters, ()) + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
         self.parallel, count = parallel, self.effective_n_jobs(n_jobs)
-        self._runs[parallel] = _Run(current(), {"max_workers": count, **self._options})
+        self._runs[parallel] = _Run(current_client(), {"max_workers": count, **self._options})
         return count
 
     def submit(self, func: Callable[[], Any], callback: Any) -> Future[Any]:
         run = self._runs[callback.parallel]
         try:
-            run.pool = run.pool or run.cluster.executor(**run.options)
+            run.pool = run.pool or run.client.executor(**run.options)
             future = run.pool.submit(func)
         except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
             (future := Future()).set_exception(error)

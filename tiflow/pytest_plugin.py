@@ -6,25 +6,26 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from tiflow.client.connection import Cluster
+    from tiflow.client.client import Client
 
 
 @pytest.fixture(scope="session")
 def _tiflow_master_addrs() -> Iterator[str]:
-    from tiflow.client.local_cluster import local_cluster
+    from tiflow.client.local_cluster import LocalCluster
 
-    with local_cluster() as master_addrs:
-        yield master_addrs
+    cluster = LocalCluster()
+    yield cluster.address
+    cluster.terminate()
 
 
 @pytest.fixture
-def tiflow_cluster(_tiflow_master_addrs: str, monkeypatch: pytest.MonkeyPatch) -> Iterator["Cluster"]:
-    """A tiflow cluster on this machine, which all tests share. Tasks, `tiflow.cluster()`, `tiflow.Client()` and child
-    processes use it during the test. Calls that the test leaves behind are stopped."""
-    from tiflow.client.connection import cluster
+def tiflow_cluster(_tiflow_master_addrs: str, monkeypatch: pytest.MonkeyPatch) -> Iterator["Client"]:
+    """A client of a tiflow cluster on this machine, which all tests share. Tasks, `tiflow.connect()` and child
+    processes use this cluster during the test. Calls that the test leaves behind are stopped."""
+    from tiflow.client.connect import connect
 
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", _tiflow_master_addrs)
     monkeypatch.delenv("TIFLOW_CONTEXT", raising=False)
-    connection = cluster(_tiflow_master_addrs)
-    yield connection
-    connection.close(cancel=True)
+    client = connect(_tiflow_master_addrs)
+    yield client
+    client.close(cancel=True)

@@ -86,7 +86,7 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
     with cluster, simulated(cluster, executors):
         leader = cluster.wait_leader()
         client, pid, term = (
-            tiflow.Client(cluster.addresses[leader]),
+            tiflow.connect(cluster.addresses[leader]),
             cluster.pid(leader),
             cluster.status()[leader].term,
         )

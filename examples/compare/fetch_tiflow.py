@@ -11,7 +11,7 @@ def fetch(url):
 
 
 urls = sys.argv[1:]
-with tiflow.cluster():
+with tiflow.connect():
     futures = fetch.map(urls)
     failed = [url for url, future in zip(urls, futures, strict=True) if future.exception()]
 print(f"{len(urls) - len(failed)} succeeded, {len(failed)} failed:", *failed)

@@ -12,5 +12,5 @@ def render(zoom):
     return abs(z) < 2
 
 
-with tiflow.cluster():
+with tiflow.connect():
     np.save("frames.npy", tiflow.gather(render.map(range(1, 49))))

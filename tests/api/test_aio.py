@@ -137,7 +137,7 @@ async def test_canceling_run_map_and_as_completed_does_not_cancel_jobs(client: t
         asyncio.ensure_future(client.run(abs, 1, id="run", selectors=["missing"])),
         asyncio.ensure_future(anext(client.map(abs, [1], id="map", selectors=["missing"]))),
     ]
-    with tiflow.Client(cluster.master_addrs) as other:
+    with tiflow.connect(cluster.master_addrs) as other:
         await until(lambda: {"run", "map"} <= {job.id for job in other.list()})
     jobs = [await client.job(id) for id in ("run", "map")]
     await until(lambda: calls() == 2)
@@ -205,7 +205,7 @@ async def test_cancel_break_and_close_end_the_call_but_not_the_job(client: tiflo
 
 async def test_a_canceled_request_is_not_retried():
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        async with tiflow.aio.Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout_s=600) as client:
+        async with tiflow.aio.Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=600) as client:
             task = asyncio.create_task(client.run_command(["true"]))
             with (await asyncio.to_thread(silent.accept))[0]:
                 task.cancel()

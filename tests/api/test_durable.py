@@ -24,8 +24,8 @@ LONG_S = 60 * SLOWDOWN
 
 @pytest.fixture(autouse=True)
 def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.cluster(cluster.master_addrs) as connected:
-        yield connected.client
+    with tiflow.connect(cluster.master_addrs) as connected:
+        yield connected
 
 
 @pytest.fixture
@@ -437,7 +437,7 @@ def walk(point, depth):
 def refuse():
     raise smtplib.SMTPSenderRefused(550, *[wsgiref.util.guess_scheme({{}}) for _ in range(2)])
 
-with tiflow.cluster():
+with tiflow.connect():
     error = refuse.submit().exception()
     assert (error.args, error.errno) == ((550, "http", "http"), None), error
     assert [walk.start(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2

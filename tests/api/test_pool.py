@@ -460,7 +460,7 @@ def test_callbacks_may_submit_calls(pool: PoolExecutor):
 FORKING = """
 import os, sys, pytest, tiflow
 
-with tiflow.Client(sys.argv[1]) as client, client.executor() as pool:
+with tiflow.connect(sys.argv[1]) as client, client.executor() as pool:
     future = pool.submit(abs, -2)
     if not (child := os.fork()):
         try:
@@ -523,7 +523,7 @@ SCRIPT = """
 import sys, tiflow
 from tests.support.work.pooled import hold
 
-pool = tiflow.Client(sys.argv[1]).executor(id=sys.argv[2])
+pool = tiflow.connect(sys.argv[1]).executor(id=sys.argv[2])
 arguments = hold, sys.argv[3], "a", "/never"
 """
 
@@ -654,7 +654,7 @@ def test_the_client_shows_the_output_of_calls_with_the_name_of_the_call(cluster:
         "    print('rows:', x)\n"
         "    subprocess.run(['sh', '-c', f'printf \"program {x}\"'])\n"
         "for output in ('show', 'log'):\n"
-        "    with tiflow.Client(os.environ['TIFLOW_MASTER_ADDRS']).executor(output=output) as pool:\n"
+        "    with tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).executor(output=output) as pool:\n"
         "        list(pool.map(work, [7, 8]))\n"
     )
 
@@ -668,7 +668,7 @@ def test_the_example_runs(cluster: Cluster):
 
 
 CELLS = [
-    "import os, tiflow\npool = tiflow.Client(os.environ['TIFLOW_MASTER_ADDRS']).executor()",
+    "import os, tiflow\npool = tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).executor()",
     "class Odd(Exception):\n    pass",
     "def half(x):\n    if x % 2:\n        raise Odd(x)\n    return x // 2 + OFFSET",
     "OFFSET = 100\nprint(pool.submit(half, 8).result(30))",
@@ -709,7 +709,7 @@ def test_an_interpreter_waits_for_its_calls_before_it_exits(cluster: Cluster):
     script = (
         "import os, time, tiflow\n"
         "def slow(x):\n    time.sleep(0.5)\n    return x\n"
-        "pool = tiflow.Client(os.environ['TIFLOW_MASTER_ADDRS']).executor()\n"
+        "pool = tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).executor()\n"
         "pool.submit(slow, 42).add_done_callback(lambda future: print('got', future.result()))\n"
     )
 
@@ -795,7 +795,7 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
         "    if hasattr(os, 'left'):\n"
         "        os.go.set(), os.left.join()\n"
         "        return getattr(os, 'word', 'lost')\n"
-        "with tiflow.Client().executor(grace_s=0) as pool:\n"
+        "with tiflow.connect().executor(grace_s=0) as pool:\n"
         "    pool.submit(leave).result()\n"
         "    while not (word := pool.submit(finish).result()):\n"
         "        pool.submit(leave).result()\n"
@@ -871,7 +871,7 @@ def test_relative_imports_of_a_script_refer_to_its_package(cluster: Cluster, tmp
         "def word():\n"
         "    from .errors import WORD\n"
         "    return WORD\n"
-        "print(tiflow.Client().run(word))\n"
+        "print(tiflow.connect().run(word))\n"
     )
 
     assert run_python(cluster, "-m", "app.main", cwd=tmp_path) == "own\n"

@@ -147,7 +147,7 @@ def outer(addresses):
 
     with open("made", "w") as file:
         file.write("by the task")
-    with tiflow.Client(addresses) as client, client.executor() as pool:
+    with tiflow.connect(addresses) as client, client.executor() as pool:
         values = [pool.submit(inner, 0).result(), next(client.run_python("nesting:inner", [0]).results()).value]
     return [list(one) for one in values], [one.kind for one in list_files(os.getcwd()) if one.name == "large"]
 """

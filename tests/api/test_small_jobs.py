@@ -27,7 +27,7 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
     leader = cluster.wait_leader()
     status = cluster.status()
     addresses = [status[name].address for name in sorted(status, key=leader.__eq__)]
-    with tiflow.Client(addresses) as client:
+    with tiflow.connect(addresses) as client:
         for number in range(50):
             assert [one.value for one in client.run_python("operator:neg", [number]).results()] == [-number]
 

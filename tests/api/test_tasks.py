@@ -1,4 +1,4 @@
-"""`tiflow.task`, `tiflow.cluster` and what is built on them."""
+"""`tiflow.task`, `tiflow.connect` and what is built on them."""
 
 import asyncio
 import inspect
@@ -20,15 +20,15 @@ import tiflow
 import tiflow.joblib
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import Counter, add, add_inside, fail
-from tiflow.client import connection
+from tiflow.client.calls import pools
 
 LONG_S = 60 * SLOWDOWN
 sleep = tiflow.task(time.sleep)
 
 
 @pytest.fixture
-def connected(cluster: Cluster) -> Iterator[tiflow.Cluster]:
-    with tiflow.cluster(cluster.master_addrs) as connected:
+def connected(cluster: Cluster) -> Iterator[tiflow.Client]:
+    with tiflow.connect(cluster.master_addrs) as connected:
         yield connected
 
 
@@ -37,10 +37,10 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     assert inspect.iscoroutinefunction(fail)
     with pytest.raises(ConnectionError):
         asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
-    with pytest.raises(tiflow.FailedPrecondition, match=r"with tiflow\.cluster"):
+    with pytest.raises(tiflow.FailedPrecondition, match=r"Only tiflow\.connect"):
         add.submit(1)
     with pytest.raises(tiflow.InvalidArgument, match="local = 'no'"):
-        tiflow.cluster(local="no")
+        tiflow.connect(local="no")
 
 
 @pytest.mark.parametrize(
@@ -59,26 +59,26 @@ def test_a_wrong_option_is_reported_where_it_is_written(options: dict, message: 
         add.options(**options)
 
 
-def test_futures_and_handles_pass_between_functions_with_different_options(connected: tiflow.Cluster):
+def test_futures_and_handles_pass_between_functions_with_different_options(connected: tiflow.Client):
     firsts = add.map([1, 2], range(10, 12), more=tiflow.put(100))
     last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
 
     assert last.result(LONG_S) == 224
-    specs = [connected.client.spec(future.job.id) for future in (firsts[0], last)]
+    specs = [connected.spec(future.job.id) for future in (firsts[0], last)]
     assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
     assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
     with pytest.raises(ValueError, match="shorter"):
         add.map([1, 2], [1])
 
 
-def test_a_map_that_fails_stops_its_calls(connected: tiflow.Cluster):
+def test_a_map_that_fails_stops_its_calls(connected: tiflow.Client):
     with pytest.raises(ValueError, match="shorter"):
         tiflow.task(lambda seconds, _: time.sleep(seconds)).map(iter([600, 600]), [0])
 
-    eventually(lambda: not any(job._open_futures() for job in connected._jobs))
+    eventually(lambda: not any(job._open_futures() for job in connected._calls._jobs))
 
 
-def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Cluster):
+def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Client):
     def growing() -> Iterator[list[int]]:
         numbers = []
         for number in range(3):
@@ -103,7 +103,7 @@ def test_chosen_exceptions_and_crashes_share_the_retries(connected, tmp_path: Pa
     assert (error and type(error), log.stat().st_size) == (raised, runs)
 
 
-def test_futures_can_be_awaited(connected: tiflow.Cluster):
+def test_futures_can_be_awaited(connected: tiflow.Client):
     async def main() -> None:
         assert await asyncio.gather(*add.map([1, 2])) == [1, 2]
         assert [len(part) for part in await asyncio.wait(sleep.map([0.1]), timeout=LONG_S)] == [1, 0]
@@ -121,10 +121,10 @@ def test_futures_can_be_awaited(connected: tiflow.Cluster):
 
 
 def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluster: Cluster):
-    with suppress(ZeroDivisionError), tiflow.cluster(cluster.master_addrs):
+    with suppress(ZeroDivisionError), tiflow.connect(cluster.master_addrs):
         slow = sleep.submit(600)
         tiflow.gather([slow, tiflow.task(divmod).submit(1, 0)], LONG_S)
-    with tiflow.cluster(cluster.master_addrs):
+    with tiflow.connect(cluster.master_addrs):
         last = add.options(priority=1).submit(add.submit(1), 1)
 
     with pytest.raises(CancelledError):
@@ -132,7 +132,7 @@ def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluste
     assert last.result(0) == 2
 
 
-def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Cluster, capsys: pytest.CaptureFixture[str]):
+def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Client, capsys: pytest.CaptureFixture[str]):
     number = tiflow.task(lambda text: int(text))
     read = tiflow.gather([number.submit(None), number.submit("1")], LONG_S, return_exceptions=True)
     assert [type(one) for one in read] == [TypeError, int]
@@ -145,7 +145,7 @@ def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Cluster
     assert line.startswith("tiflow: 2 calls failed, and nothing has read the error; for example ValueError: invalid")
 
 
-def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Cluster, capsys: pytest.CaptureFixture[str]):
+def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Client, capsys: pytest.CaptureFixture[str]):
     pool = connected.executor(resources={"gpu": 1})
     pool._job._renew_s = 0.1
     pool.submit(abs, 1)
@@ -155,7 +155,7 @@ def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Cluster, cap
         connected.close(cancel=True)
 
 
-def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Cluster):
+def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Client):
     later = []
     sleep.submit(0.2).add_done_callback(lambda _: later.append(sleep.submit(0)))
     connected.close()
@@ -163,7 +163,7 @@ def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Cluster
     assert later[0].result(0) is None
 
 
-def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connected: tiflow.Cluster):
+def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connected: tiflow.Client):
     large = tiflow.task(lambda _: bytes(5 << 20)).submit(sleep.submit(0.2))
     assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
     connected.close(cancel=True)
@@ -180,9 +180,9 @@ def test_calls_start_in_the_current_directory(connected, tmp_path: Path, monkeyp
     assert where.submit().result(LONG_S) == str(tmp_path)
 
 
-def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connected: tiflow.Cluster):
+def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connected: tiflow.Client):
     others = []
-    thread = threading.Thread(target=lambda: others.append(tiflow.cluster()))
+    thread = threading.Thread(target=lambda: others.append(tiflow.connect()))
     thread.start()
     thread.join()
     future = sleep.submit(0.2)
@@ -199,9 +199,9 @@ import multiprocessing, os, pathlib, sys, time, tiflow
 def touch():
     time.sleep(0.2)
     pathlib.Path("touched").touch()
-child = multiprocessing.get_context("fork").Process(target=lambda: (tiflow.cluster(), touch.submit()))
+child = multiprocessing.get_context("fork").Process(target=lambda: (tiflow.connect(), touch.submit()))
 child.start(), child.join()
-with tiflow.cluster(), tiflow.Client() as client, client.executor() as pool:
+with tiflow.connect(), tiflow.connect() as client, client.executor() as pool:
     pool.submit(abs, tiflow.task(abs).submit(1)).result()
     if not os.fork():
         sys.exit()
@@ -213,20 +213,20 @@ with tiflow.cluster(), tiflow.Client() as client, client.executor() as pool:
     assert (tmp_path / "touched").exists()
 
 
-def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(connection, "POOLS_MAX", 1)
+def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pools, "POOLS_MAX", 1)
     futures = [add.options(priority=number).submit(number) for number in range(3)]
     assert tiflow.gather(futures, LONG_S) == [0, 1, 2]
-    eventually(lambda: sum(not job.ended for job in connected.client.list()) == 1)
+    eventually(lambda: sum(not job.ended for job in connected.list()) == 1)
 
     slow = sleep.submit(600)
-    connected.client.cancel(slow.job.id)
+    connected.cancel(slow.job.id)
     assert isinstance(slow.exception(LONG_S), tiflow.BrokenPool | tiflow.TaskFailed)
     eventually(lambda: slow.job._over)
     assert sleep.submit(0).result(LONG_S) is None
 
 
-def test_each_worker_process_makes_its_object_once(connected: tiflow.Cluster):
+def test_each_worker_process_makes_its_object_once(connected: tiflow.Client):
     with tiflow.workers(Counter, tiflow.put(10), count=2) as counters:
         results = tiflow.gather(counters.next.map(range(40)), LONG_S)
         with pytest.raises(AttributeError, match="Counter has no method 'nxet'"):
@@ -240,7 +240,7 @@ def test_each_worker_process_makes_its_object_once(connected: tiflow.Cluster):
 
 
 @pytest.mark.tier(2)
-def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
+def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
     with joblib.parallel_config(backend="tiflow", priority=70), joblib.Parallel() as parallel:
         with pytest.raises(ZeroDivisionError):
             parallel(joblib.delayed(divmod)(1, n) for n in range(3))
@@ -249,7 +249,7 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
 
 
 @pytest.mark.tier(2)
-def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected: tiflow.Cluster):
+def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected: tiflow.Client):
     def begin(count: int) -> Iterator[None]:
         return joblib.Parallel(2, return_as="generator")(joblib.delayed(time.sleep)(0.3) for _ in range(count))
 
@@ -275,7 +275,7 @@ def invert(n):
         time.sleep(0.01)
     print("hello" * n, end="\\n" * n, file=sys.stderr)
     return 1 / n
-with tiflow.cluster({cluster.master_addrs!r}):
+with tiflow.connect({cluster.master_addrs!r}):
     list(tiflow.as_completed(invert.map([0, 1]), progress=True))
 """
     ours, theirs = pty.openpty()
@@ -309,6 +309,6 @@ def python(directory: Path, script: str, **variables: str) -> subprocess.Popen[s
 
 
 def test_a_configured_cluster_that_is_down_is_not_replaced_by_a_local_one(tmp_path: Path):
-    script = "import tiflow; print(tiflow.cluster().is_local)"
+    script = "import tiflow; print('local' in repr(tiflow.connect()))"
     with python(tmp_path, script, TIFLOW_MASTER_ADDRS="127.0.0.1:1") as process:
         assert process.stdout.read() == "False\n"

@@ -499,7 +499,7 @@ class Cluster:
         """Close the clients that `client` has returned."""
         for client in self._clients:
             if client is not keep:
-                client.close()
+                client.close(cancel=True)
         self._clients = [client for client in self._clients if client is keep]
 
     def dump(self) -> None:

@@ -75,10 +75,10 @@ class Client:
     async def __aexit__(self, *error: object) -> None: ...
     def __init__(
         self,
-        master_addrs: str | Sequence[str] | None = None,
+        address: str | Sequence[str] | None = None,
         *,
         context: str | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout: float = TIMEOUT_S,
         refused_s: float | None = None,
         token: str = "",
         ca_path: str = "",

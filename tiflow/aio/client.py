@@ -99,7 +99,7 @@ class Client(Wrapper, of=client.Client):
         await self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reducers.once(self, partial(client.reconnect, Client, *self._sync._arguments))
+        return reducers.once(self, partial(Client, self._sync._masters.addresses, **self._sync._paths))
 
     def _wrap(self, value: Any) -> Any:
         if value is self._sync:

@@ -4,6 +4,8 @@ packages than `tiflow-client` installs."""
 import os
 import sys
 from collections.abc import Callable
+from types import MethodType
+from weakref import WeakKeyDictionary
 
 import tiflow
 from tiflow.errors import FailedPrecondition
@@ -26,6 +28,17 @@ def require_full_package(what: str, alternative: str) -> None:
 
 
 def after_fork(function: Callable[[], object]) -> None:
-    """Call a function in each forked child of this process."""
-    if sys.platform != "win32":
+    """Call a function in each forked child of this process. A method is called only while its object lives."""
+    if isinstance(function, MethodType):
+        _after_fork_methods[function.__self__] = function.__func__
+    elif sys.platform != "win32":
         os.register_at_fork(after_in_child=function)
+
+
+def _call_methods() -> None:
+    for owner, method in list(_after_fork_methods.items()):
+        method(owner)
+
+
+_after_fork_methods: WeakKeyDictionary[object, Callable[[object], object]] = WeakKeyDictionary()
+after_fork(_call_methods)

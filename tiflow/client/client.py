@@ -1,25 +1,19 @@
 """The client, which connects to a cluster and submits jobs. Its other methods are in `jobs` and `cluster`."""
 
 import os
-import random
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from msgspec.structs import replace
 
 from tiflow.base import ids
-from tiflow.base.clock import SystemClock
 from tiflow.base.startup import Deferred
-from tiflow.base.values import parse_addresses
 from tiflow.client.admin.audit import Audit
 from tiflow.client.admin.projects import Projects
 from tiflow.client.admin.secrets import Secrets
 from tiflow.client.admin.tokens import Tokens
-from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
@@ -36,14 +30,9 @@ from tiflow.client.options import (
     with_follow_ups,
 )
 from tiflow.client.schedules import Schedules
-from tiflow.client.target import choose, is_in_task
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
-from tiflow.security.tls import Tls
-from tiflow.security.tokens import find_saved_ca
 from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
@@ -55,12 +44,12 @@ from tiflow.views.records import Deployment, JobInfo
 if TYPE_CHECKING:
     from tiflow.client import submission
     from tiflow.client.calls.pool import PoolExecutor
+    from tiflow.client.calls.pools import Pools
     from tiflow.client.shipping import refs as handles
     from tiflow.client.shipping import ship as shipping
     from tiflow.client.shipping.refs import Handle
     from tiflow.client.shipping.uploads import Upload
     from tiflow.client.workflows.deployment import DeployedFunction
-    from tiflow.python import reducers
     from tiflow.spec import job_file, sources
 else:  # most commands do not need them
     submission = Deferred("tiflow.client.submission")
@@ -68,7 +57,6 @@ else:  # most commands do not need them
     shipping = Deferred("tiflow.client.shipping.ship")
     job_file = Deferred("tiflow.spec.job_file")
     sources = Deferred("tiflow.spec.sources")
-    reducers = Deferred("tiflow.python.reducers")
 
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
 
@@ -76,87 +64,21 @@ T = TypeVar("T")
 
 
 class Client(JobMethods):
-    """A client of a tiflow cluster. Thread-safe.
+    """A client of a tiflow cluster, as `tiflow.connect` returns it. Thread-safe.
 
     Each call is repeated until a master answers, so a change of leader only delays it. Errors are subclasses of
     `TiflowError`. A call can be repeated after an error; give jobs an `id` so that none is submitted twice.
 
     Example::
 
-        client = tiflow.Client("ip0:10240,ip1:10240,ip2:10240")
+        client = tiflow.connect("ip0:10240,ip1:10240,ip2:10240")
         job = client.run_python(count_words, paths)
         for result in job.results():
             print(result.index, result.value)
-
-    Args:
-        master_addrs: Addresses of one or more masters, as "host:port,host:port" or a list. Default: the environment
-            variable TIFLOW_MASTER_ADDRS, which is set in every task, or those of the context, or those of
-            `tiflow dev`, or 127.0.0.1:10240.
-        context: Name of a context from `tiflow config set-context`. Its credentials replace the environment variables
-            below. Default without `master_addrs`: TIFLOW_CONTEXT or, without TIFLOW_MASTER_ADDRS, the current one.
-        timeout_s: Time after which a call fails if no master answers.
-        refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
-        token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
-            TIFLOW_TOKEN_FILE, which is set in every task, or ~/.config/tiflow/tokens/HOST:PORT. It is not pickled.
-        ca_path: PEM file with the certificate authority of a cluster with TLS. Default: TIFLOW_CA_PATH, or the
-            authority whose fingerprint is in the token.
-        cert_path: PEM file with the client's certificate. Default: TIFLOW_CERT_PATH.
-        key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
-
-    Raises:
-        InvalidArgument: An address or the context is invalid, or the certificates do not match.
     """
 
-    def __init__(
-        self,
-        master_addrs: str | Sequence[str] | None = None,
-        *,
-        context: str | None = None,
-        timeout_s: float = TIMEOUT_S,
-        refused_s: float | None = None,
-        token: str = "",
-        ca_path: str = "",
-        cert_path: str = "",
-        key_path: str = "",
-    ) -> None:
-        check_type("master_addrs", master_addrs, str | Sequence[str] | None)
-        check_type("context", context, str | None)
-        check_type("timeout_s", timeout_s, float)
-        check_type("refused_s", refused_s, float | None)
-        if not isinstance(token, str):  # without its value
-            raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
-        addresses = parse_addresses(master_addrs or (), "master_addrs")
-        if master_addrs is not None and not addresses:
-            raise InvalidArgument("master_addrs is empty; write at least one address, for example 127.0.0.1:10240")
-        name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
-        self.context = name  #: name of the context in use; "": none
-        #: the current project, from TIFLOW_PROJECT or the context; "": that of the token, or else `default`
-        self.project = chosen.project
-        addresses = chosen.master_addrs
-        paths = {"ca_path": chosen.ca_path, "cert_path": chosen.cert_path, "key_path": chosen.key_path}
-        if not name and _is_replaced_by_token(paths):
-            paths |= {"cert_path": "", "key_path": ""}
-        self._arguments = addresses, timeout_s, refused_s, paths | ({"context": name} if name else {})
-        paths["ca_path"] = paths["ca_path"] or find_saved_ca(addresses)
-        try:
-            tls = Tls.given(**paths)
-        except InvalidArgument as error:
-            raise InvalidArgument(f"context {name}: {error}") if name else error from None
-        self._masters = MasterChannel(
-            addresses,
-            timeout_s,
-            refused_s=refused_s,
-            tls=tls,
-            token=chosen.token,
-            token_file=chosen.token_file,
-            context=name,
-            project=chosen.project,
-        )
-        self._executors = ExecutorChannels(self._masters)
-        self._pid = os.getpid()
+    def _attach(self) -> None:
         self._has_same_python = False  #: whether executors with this version of Python were seen
-        self._rng = random.SystemRandom()
-        self._clock = SystemClock()
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
         self.tokens = Tokens(self._masters)  #: tokens of people and programs; see `Tokens`
         self.secrets = Secrets(self._masters)  #: secrets of jobs; see `Secrets`
@@ -171,25 +93,15 @@ class Client(JobMethods):
             self._new_upload,
         )
 
-    def close(self) -> None:
-        """Close all connections, and release the values of `put`. Does nothing in a forked child."""
-        if os.getpid() != self._pid:  # gRPC would wait for threads that the child does not have
-            return
-        if "_own_blobs" in vars(self):
-            self._blobs.close()
-        self._masters.close()
+    def _new_calls(self) -> "Pools":
+        from tiflow.client.calls.pools import Pools
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the client for functions of a script that refer to it. Each worker process connects only once."""
-        return reducers.once(self, partial(reconnect, Client, *self._arguments))
+        return Pools(self._new_pool)
 
-    def __enter__(self) -> Self:
-        return self
+    def _ipython_display_(self) -> None:
+        from tiflow.client.display import notebook
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+        notebook.show_calls(f"cluster {','.join(self._masters.addresses)}", self._calls)
 
     def submit(
         self,
@@ -571,6 +483,9 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             FailedPrecondition: No executor runs the same minor version of Python.
         """
+        return self._calls.executor(**options)
+
+    def _new_pool(self, **options: Any) -> "PoolExecutor":
         if options.get("project") is None and (project := self._project_for(options)):
             options["project"] = project
         from tiflow.client.calls.pool import PoolExecutor
@@ -629,20 +544,3 @@ class Client(JobMethods):
                 raise OutcomeUnknown(f"job {first} has not ended after {timeout_s:g} s (jobs left: {len(pending)})")
             time.sleep(min(max(pause_s, POLL_S_MIN * len(pending)), ROUND_PAUSE_S_MAX, left_s))
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
-
-
-def _is_replaced_by_token(paths: dict[str, str]) -> bool:
-    """Whether the environment has both this certificate and a token, which takes precedence."""
-    has_token = os.environ.get("TIFLOW_TOKEN") or os.environ.get("TIFLOW_TOKEN_FILE")
-    return bool(has_token and paths["cert_path"] and paths["cert_path"] == os.environ.get("TIFLOW_CERT_PATH"))
-
-
-def reconnect(
-    kind: Callable[..., T], addresses: Sequence[str], timeout_s: float, refused_s: float | None, given: dict[str, str]
-) -> T:
-    """Unpickle a client. A task ignores the context of its submitter, and uses its own token if it cannot read the
-    submitter's certificates."""
-    paths = {key: path for key, path in given.items() if key != "context"}
-    if "context" not in given or is_in_task():
-        given = paths if all(os.access(path, os.R_OK) for path in paths.values() if path) else {}
-    return kind(addresses, timeout_s=timeout_s, refused_s=refused_s, **given)

@@ -1,244 +1,347 @@
-"""`tiflow.cluster`: the cluster on which the functions of `tiflow.task` run."""
+"""The connection of a `Client`: its settings, its lifetime, and which connection is the current one.
+
+`connect` and `with` put a connection on top of the stack of their thread or coroutine. A thread or coroutine that has
+no connection borrows one from the main thread. A forked child keeps all connections, but the calls, the stored values
+and the local cluster of its parent still belong to the parent.
+"""
 
 import atexit
-import multiprocessing.util
 import os
-import socket
+import random
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from contextvars import ContextVar
+from datetime import timedelta
+from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
+from tiflow.base.clock import SystemClock
 from tiflow.base.systems import after_fork
-from tiflow.base.values import parse_address
-from tiflow.client.calls.pool import PoolExecutor
-from tiflow.client.calls.pool_job import THREAD_NAME, BrokenPool, PoolJob
-from tiflow.client.calls.pool_output import name_of
-from tiflow.client.calls.tally import Tally
-from tiflow.client.calls.unread import Unread
-from tiflow.client.client import Client
-from tiflow.client.contexts import Context, read_config
-from tiflow.client.display import notebook
-from tiflow.client.local_cluster import local_cluster
-from tiflow.client.options import PoolOptions, check_type
-from tiflow.client.shipping.refs import Handle
-from tiflow.client.submission import check_imported, current_directory
-from tiflow.client.target import CREDENTIAL_VARIABLES, choose
-from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.python import running
+from tiflow.base.values import parse_addresses, parse_duration_ms
+from tiflow.client.contexts import Context
+from tiflow.client.options import check_type
+from tiflow.client.target import choose, is_in_task
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.rpc.own_task import own_task
-from tiflow.sdk.task import Arguments
+from tiflow.rpc.to_executors import ExecutorChannels
+from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
+from tiflow.security.tls import Tls
+from tiflow.security.tokens import find_saved_ca
+
+if TYPE_CHECKING:  # most commands do not need them
+    from tiflow.client.calls.pools import Pools
+    from tiflow.client.local_cluster import LocalCluster
+    from tiflow.client.shipping.blobs import Blobs
 
 T = TypeVar("T")
 
-POOLS_MAX = 64  #: that accept calls; each is a job, and has two threads here
-CONNECT_S = 1.0
-#: with one of these, the user means a certain cluster, and a local one would hide that it is down
-_VARIABLES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT", *CREDENTIAL_VARIABLES)
-
-_open: list["Cluster"] = []  #: of this process, oldest first
-_own: ContextVar[tuple["Cluster", ...]] = ContextVar("clusters", default=())  #: opened by this thread or coroutine
+WITHOUT_BLOCK_MAX = 8  #: connections without a `with` block that a stack remembers; a server may make one per request
 
 
-class Cluster:
-    """A connection to a cluster, as `tiflow.cluster` returns it. Thread-safe."""
+class _Entry(NamedTuple):
+    """A connection on a stack."""
 
-    def __init__(self, client: Client, resources: ExitStack, *, is_local: bool) -> None:
-        self.client = client  #: for everything else, such as jobs and schedules
-        self.is_local = is_local  #: whether the cluster was started for this process, and stops with `close`
-        self._resources = resources
+    connection: "Connection"
+    is_block: bool  #: whether a `with` block has added it
+    is_of_coroutine: bool
+
+
+_own_stack: ContextVar[tuple[_Entry, ...]] = ContextVar("connections", default=())
+_main_stack: list[_Entry] = []  #: the entries of the main thread and of all its coroutines
+_open: "weakref.WeakKeyDictionary[Connection, None]" = weakref.WeakKeyDictionary()  #: oldest first
+_to_close: dict["Connection", None] = {}  #: connections with calls or a local cluster, which the exit waits for
+
+
+class Connection:
+    """The base of `Client`. See `tiflow.connect` for the arguments.
+
+    `refused_s` is the time after which a request fails if all masters refuse the connection. Default: `timeout`.
+    """
+
+    def __init__(
+        self,
+        address: str | Sequence[str] | None = None,
+        *,
+        context: str | None = None,
+        token: str = "",
+        ca_path: str = "",
+        cert_path: str = "",
+        key_path: str = "",
+        timeout: float | str | timedelta = TIMEOUT_S,
+        refused_s: float | None = None,
+    ) -> None:
+        check_type("address", address, str | Sequence[str] | None)
+        check_type("context", context, str | None)
+        if not isinstance(token, str):  # without its value
+            raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
+        addresses = parse_addresses(address or (), "address")
+        if address is not None and not addresses:
+            raise InvalidArgument("address is empty; write at least one address, for example 127.0.0.1:10240")
+        name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
+        self.context = name  #: name of the context in use; "": none
+        #: the current project, from TIFLOW_PROJECT or the context; "": that of the token, or else `default`
+        self.project = chosen.project
+        addresses = chosen.master_addrs
+        paths = {"ca_path": chosen.ca_path, "cert_path": chosen.cert_path, "key_path": chosen.key_path}
+        if not name and _is_replaced_by_token(paths):
+            paths |= {"cert_path": "", "key_path": ""}
+        self._paths = dict(paths)
+        paths["ca_path"] = paths["ca_path"] or find_saved_ca(addresses)
+        try:
+            tls = Tls.given(**paths)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"context {name}: {error}") if name else error from None
+        self._masters = MasterChannel(
+            addresses,
+            _seconds(timeout),
+            refused_s=refused_s,
+            tls=tls,
+            token=chosen.token,
+            token_file=chosen.token_file,
+            context=name,
+            project=chosen.project,
+        )
+        self._executors = ExecutorChannels(self._masters)
+        self._rng = random.SystemRandom()
+        self._clock = SystemClock()
+        self._named: dict[str, Any] = {}  #: the arguments of `connect` that a nested `connect()` inherits
+        self._local: LocalCluster | None = None  #: the cluster that stops with this connection
+        self._own_blobs: Blobs | None = None
+        self._own_calls: Pools | None = None
         self._lock = threading.RLock()
-        self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
-        self._jobs: weakref.WeakSet[PoolJob] = weakref.WeakSet()  #: also those of earlier pools that still have calls
-        self._unread, self._tally = Unread(), Tally()
-        self._is_closing = self._is_closed = False
-        self._pid, self._task = os.getpid(), own_task()
-        self._is_of_main_thread = threading.current_thread() is threading.main_thread()
+        self._task = own_task()
+        self._blocks = 0  #: open `with` blocks
+        self._is_closed = False
+        after_fork(self._leave_work_to_parent)
+        self._attach()
 
-    def _send(self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Arguments) -> list[Any]:
-        """Submit calls to the pool for this function and these `PoolOptions`, and return their futures."""
-        options = {"labels": {"function": name_of(function)[:60]}, **options}
-        key = repr((sorted(options.items()), current_directory(), sys.path))  # a pool keeps these two as they were
-        with self._lock:
-            if (pool := self._pools.pop(key, None)) is not None:
-                self._pools[key] = pool
-                with suppress(BrokenPool):  # its calls have failed; later ones get a new job
-                    return pool._job.submit(function, arguments)
-            self._pools[key] = pool = self.executor(**options)
-            if len(self._pools) > POOLS_MAX:
-                self._pools.pop(next(iter(self._pools))).shutdown(wait=False)
-            return pool._job.submit(function, arguments)
+    def _attach(self) -> None:
+        """Create the sub-clients."""
+        raise NotImplementedError
 
-    def executor(self, **options: Unpack[PoolOptions]) -> PoolExecutor:
-        """Return a new pool, as `Client.executor` does, that ends with this connection."""
+    def _new_calls(self) -> "Pools":
+        raise NotImplementedError
+
+    @property
+    def _blobs(self) -> "Blobs":
+        from tiflow.client.shipping.blobs import Blobs
+
         with self._lock:
-            is_callback = threading.current_thread().name.startswith(THREAD_NAME)
-            if self._is_closed or (self._is_closing and not is_callback):
-                raise FailedPrecondition("the connection to the cluster is closed; call tiflow.cluster() again")
-            pool = self.client.executor(**options)
-            pool._job.unread, pool._job.tally.parent = self._unread, self._tally
-            self._jobs.add(pool._job)
-            return pool
+            if self._own_blobs is None:
+                self._own_blobs = Blobs(self._masters, self._executors)
+            return self._own_blobs
+
+    @property
+    def _calls(self) -> "Pools":
+        """The calls that this process has submitted through this connection."""
+        with self._lock:
+            if self._own_calls is None:
+                if self._is_closed:
+                    raise FailedPrecondition("the connection to the cluster is closed; call tiflow.connect() again")
+                self._own_calls = self._new_calls()
+                self._close_at_exit()
+            return self._own_calls
+
+    def _close_at_exit(self) -> None:
+        import multiprocessing.util
+
+        _to_close[self] = None
+        if multiprocessing.parent_process():  # its children end without `atexit`
+            multiprocessing.util.Finalize(None, self.close, exitpriority=10)
+
+    def _leave_work_to_parent(self) -> None:
+        self._lock = threading.RLock()
+        self._own_calls = self._local = None
 
     def close(self, *, cancel: bool = False) -> None:
-        """Wait for all calls, or with `cancel` stop them, and disconnect. Results stay readable."""
-        if os.getpid() != self._pid:  # a forked child must not end the calls or the cluster of its parent
-            return
-        with self._resources:
-            try:
-                if not (cancel or self._is_closed):
-                    self._wait()
-                    for line in self._unread.lines():
-                        print(line, file=sys.stderr)
-            finally:
-                jobs = self._abort()
-            for job in jobs:
-                job.fetch_left()
+        """Wait for the calls of `submit` and `map`, release the values of `put`, and disconnect.
 
-    def _wait(self) -> None:
-        """Wait for all calls, also for those that their callbacks submit."""
-        joined: set[PoolJob] = set()
-        while True:
+        The results of futures stay readable. Jobs continue on the cluster. If `connect` has started a local cluster,
+        this waits for the jobs, too, and then stops the cluster. A forked child ends only its own calls.
+
+        Args:
+            cancel: Whether to stop the calls and the jobs of a local cluster instead of waiting for them.
+
+        Raises:
+            FailedPrecondition: Jobs of the local cluster could never end, and were dropped.
+        """
+        self._close(cancels_calls=cancel, cancels_jobs=cancel)
+
+    def _close(self, *, cancels_calls: bool, cancels_jobs: bool, fetch: bool = True) -> None:
+        try:
+            if self._local is not None:
+                for other in _to_close.copy():
+                    if other is not self and other._masters.addresses == self._masters.addresses:
+                        other._close(cancels_calls=cancels_calls, cancels_jobs=cancels_jobs, fetch=fetch)
+            if self._own_calls is not None:
+                self._own_calls.close(cancel=cancels_calls, fetch=fetch)
+            if self._local is not None and not cancels_jobs:
+                self._local.wait_for_jobs(self._masters)
+        finally:
+            self._is_closed = True
+            _open.pop(self, None)
+            _to_close.pop(self, None)
+            if self._own_blobs is not None:
+                self._own_blobs.close()
             with self._lock:
-                self._is_closing = True
-                self._pools.clear()
-                if not (jobs := set(self._jobs) - joined):
-                    return
-            for job in jobs:
-                job.close()
-            for job in jobs:
-                job.join()
-            joined |= jobs
+                local, self._local = self._local, None
+            if local is not None:
+                local.stop(self._masters)
+            self._masters.close()
 
-    def _abort(self) -> list[PoolJob]:
-        """Stop the calls that have not ended, and return the jobs that had some."""
-        with self._lock:
-            self._is_closed, jobs = True, [job for job in self._jobs if not job._over]
-            self._pools.clear()
-        with suppress(ValueError):
-            _open.remove(self)
-        for job in jobs:
-            job.abort()
-        return jobs
+    def _close_after(self, error: BaseException | None) -> None:
+        """Close the connection at the end of a block or of the program, which `error` may have caused."""
+        if error is None or (isinstance(error, SystemExit) and not error.code):
+            self.close()
+        elif isinstance(error, KeyboardInterrupt):
+            self._close(cancels_calls=True, cancels_jobs=True, fetch=False)
+        else:
+            with suppress(FailedPrecondition):  # the dropped jobs are named on stderr, and `error` matters more
+                self._close(cancels_calls=True, cancels_jobs=False)
+
+    def _make_current(self, *, is_block: bool = False) -> None:
+        entry = _Entry(self, is_block, _is_in_coroutine())
+        _open[self] = None
+        _own_stack.set(_pushed(_own_stack.get(), entry))
+        if threading.current_thread() is threading.main_thread():
+            _main_stack[:] = _pushed(_main_stack, entry)
 
     def __enter__(self) -> Self:
+        """Make this the current connection until the end of the block."""
+        with self._lock:
+            self._blocks += 1
+        self._make_current(is_block=True)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Close the connection. After an exception, calls that have not ended are stopped."""
-        if isinstance(error, KeyboardInterrupt) and os.getpid() == self._pid:
-            self._abort()  # so that `close` fetches no results
-        self.close(cancel=is_failure(error))
+        """Close the connection, unless another block still uses it. An exception stops the unfinished calls."""
+        with self._lock:
+            self._blocks -= 1
+            is_last = self._blocks == 0
+        try:
+            if is_last:
+                self._close_after(error)
+        finally:
+            _own_stack.set(_popped(_own_stack.get(), self))
+            if threading.current_thread() is threading.main_thread():
+                _main_stack[:] = _popped(_main_stack, self)
 
-    def _ipython_display_(self) -> None:
-        notebook.show_cluster(self)
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the client, without its token, for functions that refer to it. A worker process connects once."""
+        from tiflow.python.reducers import once
+
+        masters = self._masters
+        settings = {"address": masters.addresses, "timeout": masters.timeout_s, "refused_s": masters.refused_s}
+        return once(self, partial(_reconnect, type(self), settings, self.context, self._paths))
 
     def __repr__(self) -> str:
-        addresses = ",".join(self.client._arguments[0])
-        return f"<tiflow.Cluster {addresses}{', local' * self.is_local}{', closed' * self._is_closed}>"
+        words = [",".join(self._masters.addresses)]
+        if self._local is not None:
+            words.append("local")
+        if self._is_closed:
+            words.append("closed")
+        return f"<tiflow.Client {', '.join(words)}>"
 
 
-def is_failure(error: BaseException | None) -> bool:
-    """Whether a `with` block that ends with this should stop its calls."""
-    return error is not None and not (isinstance(error, SystemExit) and not error.code)
+def _seconds(timeout: float | str | timedelta) -> float:
+    if isinstance(timeout, str):
+        return parse_duration_ms(timeout, "timeout") / 1e3
+    if isinstance(timeout, timedelta):
+        timeout = timeout.total_seconds()
+    check_type("timeout", timeout, float)
+    if not timeout > 0:
+        raise InvalidArgument(f'timeout = {timeout}: must be a positive duration, for example 15 or "1m"')
+    return timeout
 
 
-def cluster(
-    master_addrs: str | Sequence[str] | None = None, *, context: str | None = None, local: bool | None = None
-) -> Cluster:
-    """Connect to a cluster, on which the functions of `tiflow.task` run from now on.
-
-    Without arguments this is the cluster of the current connection, of TIFLOW_MASTER_ADDRS, of the context, or of
-    `tiflow dev`. If there is none of these, one is started on this machine, and stops with this process. The
-    connection lasts until the end of the `with` block, or without one until the end of the program.
-
-    Example::
-
-        with tiflow.cluster():
-            print(square.submit(7).result())
-
-    Args:
-        master_addrs: As for `Client`.
-        context: As for `Client`.
-        local: True: always start a cluster on this machine. False: never.
-
-    Raises:
-        InvalidArgument: An address or the context is invalid.
-        FailedPrecondition: The local cluster did not start.
-    """
-    check_imported()
-    check_type("local", local, bool | None)
-    is_named = master_addrs is not None or context is not None
-    if local and is_named:
-        raise InvalidArgument("local = True: starts a new cluster, so leave out master_addrs and context")
-    for left in [one for one in _open if one._task != own_task()]:  # by earlier tasks of this worker process
-        left.close(cancel=True)
-    if not (local or is_named) and (outer := _inherited()):
-        master_addrs, context, is_named = outer.client._arguments[0], outer.client.context or None, True
-    is_local = not (is_named or _is_configured() or _is_running()) if local is None else local
-    with ExitStack() as stack:
-        if is_local:
-            master_addrs = stack.enter_context(local_cluster())
-            if local is None:
-                print(
-                    f"tiflow: no cluster is configured; started one on this machine, {master_addrs}", file=sys.stderr
-                )
-        client = stack.enter_context(Client(master_addrs, context=context))
-        _open.append(made := Cluster(client, stack.pop_all(), is_local=is_local))
-    _own.set((*filter(_open.__contains__, _own.get()), made))
-    if multiprocessing.parent_process():  # which may end without `atexit`
-        multiprocessing.util.Finalize(None, made.close, exitpriority=10)
-    return made
+def _is_replaced_by_token(paths: dict[str, str]) -> bool:
+    """Whether the environment has both this certificate and a token, which takes precedence."""
+    has_token = os.environ.get("TIFLOW_TOKEN") or os.environ.get("TIFLOW_TOKEN_FILE")
+    return bool(has_token and paths["cert_path"] and paths["cert_path"] == os.environ.get("TIFLOW_CERT_PATH"))
 
 
-def _inherited() -> Cluster | None:
-    """Return the newest open connection of this thread or coroutine, or else of the main thread."""
-    found = [one for one in _own.get() if one in _open] or [one for one in _open if one._is_of_main_thread]
-    return found[-1] if found else None
+def _reconnect(kind: type[T], settings: dict[str, Any], context: str, paths: dict[str, str]) -> T:
+    """Unpickle a client. A task ignores the context of its submitter, and uses its own token if it cannot read the
+    submitter's certificates."""
+    if context and not is_in_task():
+        settings = settings | paths | {"context": context}
+    elif all(os.access(path, os.R_OK) for path in paths.values() if path):
+        settings = settings | paths
+    return kind(**settings)
 
 
-def current() -> Cluster:
-    """Raises FailedPrecondition."""
+def _is_in_coroutine() -> bool:
+    if "asyncio" not in sys.modules:
+        return False
     try:
-        return _inherited() or _open[-1]
-    except IndexError:
-        check_imported()
-        raise FailedPrecondition(
-            "this process is not connected to a cluster; put the call into `with tiflow.cluster():`, or call "
-            "tiflow.cluster() once before it"
-        ) from None
+        return sys.modules["asyncio"].current_task() is not None
+    except RuntimeError:
+        return False
 
 
-def put(value: T, *, project: str = "") -> Handle[T]:
-    """Store a value in the current cluster, as `Client.put` does."""
-    if running.job is not None:
-        raise FailedPrecondition("a durable job has no handles; return the value from a task, and pass its future")
-    return current().client.put(value, project=project)
+def _pushed(stack: Sequence[_Entry], entry: _Entry) -> tuple[_Entry, ...]:
+    """Return the stack with a new entry. The entry of a block replaces the one that `connect` has made."""
+    kept = [one for one in stack if not one.connection._is_closed]
+    kept = [one for one in kept if one.is_block or one.connection is not entry.connection]
+    without_block = [one for one in kept if not one.is_block]
+    if len(without_block) >= WITHOUT_BLOCK_MAX:
+        kept.remove(without_block[0])
+    return (*kept, entry)
 
 
-def _is_configured() -> bool:
-    return any(name in os.environ for name in _VARIABLES) or bool(read_config().current_context)
+def _popped(stack: Sequence[_Entry], connection: Connection) -> tuple[_Entry, ...]:
+    """Return the stack without the newest entry of a connection."""
+    for index in reversed(range(len(stack))):
+        if stack[index].connection is connection:
+            return (*stack[:index], *stack[index + 1 :])
+    return tuple(stack)
 
 
-def _is_running() -> bool:
-    """Whether something listens at the addresses that clients use by default."""
-    for address in choose(Context(()))[1].master_addrs:
-        with suppress(OSError), socket.create_connection(parse_address(address, "master_addrs"), CONNECT_S):
-            return True
-    return False
+def current_connection() -> Connection | None:
+    """Return the newest open connection of this thread or coroutine, or else of the main thread.
+
+    A coroutine does not borrow from the `with` block of another coroutine, which may end at any time.
+    """
+    for entry in reversed(_own_stack.get()):
+        if _is_usable(entry.connection):
+            return entry.connection
+    is_in_coroutine = _is_in_coroutine()
+    for entry in reversed(_main_stack.copy()):
+        is_private = entry.is_block and entry.is_of_coroutine and is_in_coroutine
+        if _is_usable(entry.connection) and not is_private:
+            return entry.connection
+    return None
 
 
-def _close_at_exit() -> None:
-    has_failed = hasattr(sys, "last_type") and not hasattr(sys, "ps1")  # an exception has ended the script
-    while _open:
-        _open[-1].close(cancel=has_failed)
+def oldest_connection() -> Connection | None:
+    """Return the oldest open connection of any thread or coroutine."""
+    for reference in _open.keyrefs():
+        connection = reference()
+        if connection is not None and _is_usable(connection):
+            return connection
+    return None
 
 
-atexit.register(_close_at_exit)
-after_fork(_open.clear)
+def _is_usable(connection: Connection) -> bool:
+    """A worker process runs many tasks, and the connection that one task has left open is not that of the next."""
+    return not connection._is_closed and connection._task == own_task()
+
+
+def _close_all() -> None:
+    error = None
+    if not hasattr(sys, "ps1"):  # at a prompt, an exception does not end the program
+        error = getattr(sys, "last_value", None)
+    while _to_close:
+        connection, _ = _to_close.popitem()
+        with suppress(TiflowError):  # the dropped jobs are named on stderr
+            connection._close_after(error)
+
+
+atexit.register(_close_all)
+after_fork(_to_close.clear)

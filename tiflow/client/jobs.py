@@ -1,6 +1,5 @@
 """The methods of the client that read and manage existing jobs."""
 
-import random
 import threading
 import time
 from collections import deque
@@ -17,6 +16,7 @@ from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import ClusterMethods
 from tiflow.client.checkpoints import Checkpoints
+from tiflow.client.connection import Connection
 from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.fetch import Fetcher, Kept
@@ -29,7 +29,6 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Outcome
 from tiflow.python.encoding import decode_plain
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, decode_results
 from tiflow.spec.parse import master_work
@@ -52,7 +51,6 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
-    from tiflow.client.shipping.blobs import Blobs
     from tiflow.client.shipping.uploads import Upload
     from tiflow.python import calls, hints
     from tiflow.rpc import tiflow_pb2 as pb
@@ -67,11 +65,8 @@ MEMBERS_POLL_S = 0.5  #: longest pause of a wait that shows the progress of a lo
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 
-class JobMethods(ClusterMethods):
+class JobMethods(ClusterMethods, Connection):
     """A part of `Client`, which sets the attributes."""
-
-    _executors: ExecutorChannels
-    _rng: random.Random
 
     def get(self, id: str) -> JobInfo:
         """Return the state and the progress of a job, and why its tasks wait. Raises NotFound."""
@@ -257,15 +252,6 @@ class JobMethods(ClusterMethods):
         spec = in_project(replace(new, id=id), "", self._masters.project)
         with shipping.shipped(spec, self._new_upload(spec.project)) as spec:
             return self._masters.call(api.UpdateJob(spec))
-
-    @property
-    def _blobs(self) -> "Blobs":
-        from tiflow.client.shipping.blobs import Blobs  # most commands do not need it
-
-        if "_own_blobs" not in vars(self):
-            vars(self).setdefault("_own_blobs", Blobs(self._masters, self._executors))  # the first thread wins
-        blobs: Blobs = vars(self)["_own_blobs"]
-        return blobs
 
     def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
         from tiflow.client.shipping.uploads import Upload

@@ -3,9 +3,8 @@
 from tiflow.client.calls.pool import PoolExecutor as PoolExecutor
 from tiflow.client.calls.pool_job import BrokenPool as BrokenPool
 from tiflow.client.client import Client as Client
-from tiflow.client.connection import Cluster as Cluster
-from tiflow.client.connection import cluster as cluster
-from tiflow.client.connection import put as put
+from tiflow.client.connect import connect as connect
+from tiflow.client.connect import put as put
 from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
 from tiflow.client.job_list import JobList as JobList

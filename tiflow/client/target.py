@@ -1,6 +1,6 @@
 """Chooses the cluster of a client, and its credentials. The cluster is named by the first of:
 
-1. the arguments `master_addrs` and `context`;
+1. the arguments `address` and `context`;
 2. the variables TIFLOW_MASTER_ADDRS and TIFLOW_CONTEXT; a task has the first, and ignores the second;
 3. the current context;
 4. `tiflow dev`, or the default address.
@@ -26,6 +26,7 @@ from tiflow.security.tokens import TOKEN_VARIABLES
 from tiflow.spec.rules import check_id
 
 _PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
+CLUSTER_VARIABLES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT")
 CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())
 
 
@@ -48,7 +49,7 @@ def _has_own_access(name: str, context: Context) -> bool:
 
 
 def _choose_cluster(given: Context, name: str | None) -> tuple[str, Context]:
-    addresses, keys = given.master_addrs, ("master_addrs", "context")
+    addresses, keys = given.master_addrs, ("address", "context")
     is_argument = bool(addresses) or name is not None
     if not is_argument:
         keys = "TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT"
@@ -103,5 +104,5 @@ def _check_environment(name: str, *, has_addresses: bool) -> None:
     if found:
         raise InvalidArgument(
             f"the context {name} does not use {', '.join(found)}; unset that, or name the cluster: with --context "
-            f"{name} (context=) to ignore it, or with --master-addrs (master_addrs=) to use it"
+            f"{name} (context=) to ignore it, or with --master-addrs (address=) to use it"
         )

@@ -17,6 +17,7 @@ import grpc
 
 from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
+    FailedPrecondition,
     InvalidArgument,
     NoSpace,
     NotLeader,
@@ -95,6 +96,7 @@ class MasterChannel:
         self._stamp = 0  #: of the certificates with which `_channels` were opened
         self._replaced: list[Any] = []  #: the channels of the previous certificates, which may still have calls
         self.times_closed = 0  #: lets a caller see that `close` has ended its call
+        self.gone = ""  #: why the cluster will never answer again; "": it may answer
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self.stale_address = ""  #: of a master that may answer reads from its own copy
         self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
@@ -278,6 +280,8 @@ class MasterChannel:
         """Return a channel to a master or an executor. This is the one cache of all channels of a client.
 
         `changes` are the gRPC options that differ from the defaults."""
+        if self.gone:
+            raise FailedPrecondition(self.gone)
         tls = self.tls  # not under the lock, which `close` needs
         stamp = tls.stamp() if tls else 0
         key = address, changes, to_master

@@ -75,7 +75,7 @@ class Task(Generic[P, T, R]):
         Futures and handles among the arguments are replaced by their values, also inside of lists and objects.
 
         Raises:
-            FailedPrecondition: `tiflow.cluster` was not called.
+            FailedPrecondition: `tiflow.connect` was not called.
             InvalidArgument: An option is invalid.
         """
         return self._submit_all([(args, kwargs)])[0]
@@ -126,9 +126,9 @@ class Task(Generic[P, T, R]):
         return () if not self._options.get("retries") else Exception if retry_on is None else retry_on
 
     def _send(self, function: Callable[..., Any], arguments: Arguments) -> list[Any]:
-        from tiflow.client.connection import current
+        from tiflow.client.connect import current_client
 
-        return current()._send(function, pool_options(self._options), arguments)
+        return current_client()._calls.send(function, pool_options(self._options), arguments)
 
 
 class _Decorator:
@@ -194,7 +194,7 @@ def task(function: Callable[..., Any] | None = None, /, **options: Unpack[CallOp
         @tiflow.task(retries=5, retry_on=ConnectionError, timeout="30s")
         def fetch(url): ...
 
-        with tiflow.cluster():
+        with tiflow.connect():
             pages = tiflow.gather(fetch.map(urls))
 
     Args:

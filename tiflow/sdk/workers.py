@@ -6,7 +6,7 @@ from types import TracebackType
 from typing import Any, NoReturn, Self, Unpack
 
 from tiflow.client.calls.pool import PoolExecutor
-from tiflow.client.connection import current, is_failure
+from tiflow.client.connect import current_client
 from tiflow.errors import InvalidArgument
 from tiflow.python import initializer
 from tiflow.sdk.task import Arguments, CallOptions, Task, pool_options
@@ -33,7 +33,7 @@ class Workers:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not is_failure(error):
+        if error is None:
             self._pool.shutdown()
         else:
             self._pool._job.abort()
@@ -77,7 +77,7 @@ def workers(
         options: See `CallOptions`.
 
     Raises:
-        FailedPrecondition: `tiflow.cluster` was not called.
+        FailedPrecondition: `tiflow.connect` was not called.
         InvalidArgument: An option is invalid.
     """
     if not callable(kind):
@@ -87,4 +87,4 @@ def workers(
             raise InvalidArgument(f"count = {count!r:.80}: must be a whole number, 1 or more")
         options["max_workers"] = count
     given = pool_options(options) | {"initializer": initializer.make_object, "initargs": (kind, args)}
-    return Workers(kind, current().executor(**given), dict(options))
+    return Workers(kind, current_client().executor(**given), dict(options))

@@ -72,10 +72,10 @@ class Workflow(Generic[P, T]):
         """Start a job on the current cluster. From then on it does not need this process."""
         if running.job is not None:
             raise FailedPrecondition("a workflow cannot use `start`; use `submit` to start a child")
-        from tiflow.client.connection import current
+        from tiflow.client.connect import current_client
         from tiflow.client.workflows.submission import submit
 
-        return submit(current().client, self, args, kwargs)
+        return submit(current_client(), self, args, kwargs)
 
     def submit(self, /, *args: Any, **kwargs: Any) -> Any:
         """In another workflow, start this workflow as a child and return its future."""
@@ -114,7 +114,7 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Du
             tiflow.sleep("3d")
             send_mail(payment)
 
-        with tiflow.cluster():
+        with tiflow.connect():
             order.start("book")
 
     Args:

@@ -103,6 +103,7 @@ class Explanation(Struct, frozen=True):
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
     signal: str = ""  #: name of the signal for which a durable job waits; "" if it waits for something else
+    has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
 
     @property
     def awaits_step(self) -> bool:

@@ -33,7 +33,7 @@ def hang_then_fail(log: Path) -> int:
 
 @tiflow.task
 def add_inside(numbers: list[int]) -> list[int]:
-    with tiflow.cluster():
+    with tiflow.connect():
         return tiflow.gather(add.map(numbers, more=1))
 
 

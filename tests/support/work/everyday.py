@@ -443,7 +443,7 @@ if __name__ == "__main__":
     if len(sys.argv) > 1:
         import tiflow
 
-        with tiflow.Client(sys.argv[1]).executor() as cluster_pool:
+        with tiflow.connect(sys.argv[1]).executor() as cluster_pool:
             main(cluster_pool)
     else:
         with ProcessPoolExecutor(2) as process_pool:

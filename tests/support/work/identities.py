@@ -211,7 +211,7 @@ def new_pool(**options: Any) -> Executor:
         return ProcessPoolExecutor(1, **options)
     import tiflow
 
-    return tiflow.Client(sys.argv[1]).executor(**options)
+    return tiflow.connect(sys.argv[1]).executor(**options)
 
 
 def main() -> None:

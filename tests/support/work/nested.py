@@ -9,5 +9,5 @@ def tree(depth: int) -> int:
     """Call this function twice on the cluster, recursively until the depth is 0. Return the number of calls."""
     if depth == 0:
         return 1
-    with tiflow.Client(os.environ["TIFLOW_MASTER_ADDRS"]).executor() as pool:
+    with tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"]).executor() as pool:
         return 1 + sum(pool.map(tree, [depth - 1] * 2))

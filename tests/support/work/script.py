@@ -128,7 +128,7 @@ def uses_globals() -> object:
 path = sys.argv[1]
 with open(path, "wb") as file:
     pickle.dump((Point(3), Color.RED, scaled), file)
-client = tiflow.Client(os.environ["TIFLOW_MASTER_ADDRS"])
+client = tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"])
 with client.executor() as pool:
     futures = [pool.submit(spread, scaled, "fork"), pool.submit(spread, scaled, "spawn"), pool.submit(load, path)]
     checked = pool.submit(check, Point(3), Color.RED)

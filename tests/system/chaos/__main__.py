@@ -67,7 +67,7 @@ class Load(threading.Thread):
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         super().__init__(name="load")
-        self._client = cluster.client(timeout_s=60.0)
+        self._client = cluster.client(timeout=60.0)
         self._directory = cluster.directory
         self._random = random.Random(seed)
         self._stopping = threading.Event()
@@ -109,7 +109,7 @@ class Nemesis:
         self._power = power
         self._remaining: list[Callable[[], str]] = []
         self._random = random.Random(seed)
-        self._client = cluster.client(timeout_s=60.0)
+        self._client = cluster.client(timeout=60.0)
         self._share: HangingShare | None = None
         self.harmful: list[JobHandle] = []
         self.injected: Counter[str] = Counter()
@@ -283,7 +283,7 @@ class Nemesis:
 
 def find_problems(cluster: Cluster, load: Load, harmful: list[JobHandle]) -> list[str]:
     problems: list[str] = []
-    client = cluster.client(timeout_s=60.0)
+    client = cluster.client(timeout=60.0)
     for job in harmful:
         client.wait(job.id, timeout_s=SETTLE_S)
     for id in (*load.quick, *load.holding):

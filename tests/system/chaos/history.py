@@ -31,7 +31,7 @@ class Histories:
         self.operations: list[Operation] = []
         self._threads = [
             threading.Thread(
-                target=self._run, args=(f"c{number}", cluster.client(timeout_s=20.0), random.Random(seed + number))
+                target=self._run, args=(f"c{number}", cluster.client(timeout=20.0), random.Random(seed + number))
             )
             for number in range(CLIENTS)
         ]

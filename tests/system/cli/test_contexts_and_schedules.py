@@ -31,7 +31,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
         document["contexts"] = {"prod": settings | {"project": "research"}}
     spec = tiflow.load_job(str(cluster.directory / "job.toml"))
 
-    with tiflow.Client(context="prod") as client, client.executor() as pool:
+    with tiflow.connect(context="prod") as client, client.executor() as pool:
         assert client.whoami().name == "ada"
         assert pool.submit(lambda: client.whoami().name).result(60) == f"job/research:{pool.id}"
         client.schedules.create("own", spec, "@yearly")
@@ -42,7 +42,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
     def project(line: str) -> str:
         assert main(f"--context prod {line} -q".split()) == 0
         name = capfd.readouterr().out.strip()
-        with tiflow.Client(context="prod") as client:
+        with tiflow.connect(context="prod") as client:
             return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
 
     monkeypatch.chdir(cluster.directory)

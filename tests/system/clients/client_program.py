@@ -41,8 +41,8 @@ for module in pkgutil.walk_packages(tiflow.client.__path__, "tiflow.client."):
     if module.name != "tiflow.client.shipping.stale_lock":  # optional
         import_module(module.name)
 
-with tiflow.cluster() as cluster:
-    client, large = cluster.client, os.urandom(2 << 20)
+with tiflow.connect() as client:
+    large = os.urandom(2 << 20)
     with client.executor(working_dir=".", inputs=["data/**/*.bin"]) as pool:
         found = pool.submit(read, Path("data", "deep", "large.bin")).result()
     assert read.submit(Path("main.py")).result()[0] == 7
@@ -67,4 +67,4 @@ with tiflow.cluster() as cluster:
 
 for name in [name for name in os.environ if name.startswith("TIFLOW_")]:
     del os.environ[name]
-print(refusal(tiflow.cluster, local=True))
+print(refusal(tiflow.connect, local=True))

@@ -133,7 +133,7 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
     assert run("-m", "tiflow").stderr.endswith("needs more than tiflow-client; run `pip install tiflow`\n")
     assert "tiflow.testing needs more than tiflow-client" in run("-c", "import tiflow.testing").stderr
     with_certificate = (
-        f"import tiflow; tiflow.Client(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
+        f"import tiflow; tiflow.connect(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
     )
     assert "run `pip install cryptography`, or use a token" in run("-c", with_certificate).stderr
 

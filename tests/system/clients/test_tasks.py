@@ -1,4 +1,4 @@
-"""`tiflow.task` when an executor is lost, and the local cluster that `tiflow.cluster` starts."""
+"""`tiflow.task` when an executor is lost, and the local cluster that `tiflow.connect` starts."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from tests.support.work.decorated import hang_then_fail
 
 def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1)
-    with tiflow.cluster(cluster.master_addrs):
+    with tiflow.connect(cluster.master_addrs):
         future = hang_then_fail.submit(log := tmp_path / "log")
         eventually(log.exists)
         cluster.kill(cluster.executors[0])
@@ -25,10 +25,10 @@ def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: 
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_a_local_cluster_leaves_nothing_behind(tmp_path: Path, is_killed: bool):
     script = """
-import sys, tiflow, tiflow.client.connection
-tiflow.client.connection._is_running = lambda: False  # a developer may run `tiflow dev`
-cluster = tiflow.cluster()
-print(cluster.is_local, cluster.client.raft_status()[0].pid, tiflow.task(abs).submit(-1).result(), flush=True)
+import sys, tiflow, tiflow.client.connect
+tiflow.client.connect._is_dev_running = lambda: False  # a developer may run `tiflow dev`
+client = tiflow.connect()
+print('local' in repr(client), client.raft_status()[0].pid, tiflow.task(abs).submit(-1).result(), flush=True)
 sys.stdin.read()
 """
     with python(tmp_path, script) as process:

@@ -19,7 +19,7 @@ LARGE_BYTES = 8 << 20  #: more than fits into a message of gRPC by default
 
 
 def main(address: str, http_address: str, ca_path: str, token: str) -> None:
-    with tiflow.Client(address, ca_path=ca_path, token=token) as client:
+    with tiflow.connect(address, ca_path=ca_path, token=token) as client:
         for executor in client.executors():
             with pytest.raises(socket.gaierror):  # otherwise this client would not be outside
                 socket.getaddrinfo(executor.address.partition(":")[0], None)
@@ -40,7 +40,7 @@ def main(address: str, http_address: str, ca_path: str, token: str) -> None:
     with opener.open(f"https://{http_address}/api/v1/jobs/{job.id}/results") as results:
         assert json.dumps(LINES.strip())[1:-1] in results.read().decode()
 
-    with tiflow.Client(address, ca_path=ca_path) as stranger, pytest.raises(Unauthenticated):
+    with tiflow.connect(address, ca_path=ca_path) as stranger, pytest.raises(Unauthenticated):
         stranger.get(job.id)
 
 

@@ -44,7 +44,7 @@ def test_either_distribution_can_be_removed_without_harm_to_the_other(tmp_path: 
         return Path(call(python, "-c", "import tiflow; tiflow.Client; print(tiflow.__path__[0])")).parent.name
 
     assert used_after("install", small) == "tiflow_client"
-    types = "import tiflow; reveal_type(tiflow.Client())"
+    types = "import tiflow; reveal_type(tiflow.connect())"
     mypy = (sys.executable, "-m", "mypy", f"--python-executable={python}", f"--cache-dir={tmp_path / 'mypy'}")
     assert "tiflow.client.client.Client" in call(*mypy, "-c", types)
     assert used_after("install", "--no-deps", full) == "site-packages"

@@ -236,7 +236,7 @@ class Cluster:
 
     def version_of_a_worker(self) -> str:
         script = (
-            f"import tiflow\nwith tiflow.Client('{self._address}') as client, client.executor() as pool:\n"
+            f"import tiflow\nwith tiflow.connect('{self._address}') as client, client.executor() as pool:\n"
             "    print(pool.submit(eval, '__import__(\"tiflow\").__version__').result())"
         )
         return call(self._tiflow.with_name("python"), "-I", "-c", script).strip()

@@ -27,7 +27,7 @@ def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
         argv = [sys.executable, "-P", "-m", "tiflow", "dev", "--masters=1", "--port-base=0", "--json", *options]
         environment = os.environ | {"XDG_DATA_HOME": str(tmp_path / "data")}
         dev = popen(argv, cwd=tmp_path, env=environment, stdout=subprocess.PIPE)
-        with tiflow.Client(json.loads(dev.stdout.readline())["master_addrs"]) as client:
+        with tiflow.connect(json.loads(dev.stdout.readline())["master_addrs"]) as client:
             yield client
         dev.terminate()
         assert dev.wait() == 0
@@ -53,7 +53,7 @@ def test_at_level_user_tasks_run_and_their_errors_name_the_sandbox(popen: Callab
         options = ["--masters=1", "--executors=1", "--port-base=0", f"--data-dir={top}", "--sandbox=user", "--json"]
         dev = popen([sys.executable, "-m", "tiflow", "dev", *options], stdout=subprocess.PIPE)
         try:
-            with tiflow.Client(json.loads(dev.stdout.readline())["master_addrs"]) as client:
+            with tiflow.connect(json.loads(dev.stdout.readline())["master_addrs"]) as client:
                 has_own_tmp = client.executors()[0].labels["sandbox"] == "user"
                 denied = client.run_command(["touch", "/etc/new"], retries_max=0)
                 missing = client.run_python("os:stat", ["/tmp/missing"], retries_max=0)

@@ -88,11 +88,11 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
         import multiprocessing
 
         found = [version(name) for name in ("shop", "msgspec", "cloudpickle", "grpc", "pytest")]
-        code = "import msgspec as m, tiflow; tiflow.Client(); import cloudpickle as c; print(m.VERSION, c.VERSION)"
+        code = "import msgspec as m, tiflow; tiflow.connect(); import cloudpickle as c; print(m.VERSION, c.VERSION)"
         child = subprocess.check_output([sys.executable, "-Pc", code], text=True)
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             spawned = pool.apply(version, ["shop"])
-        nested = tiflow.Client().run(version, "shop")
+        nested = tiflow.connect().run(version, "shop")
         return Answer(), found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"

@@ -80,7 +80,7 @@ def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster
     client = cluster.client()
     stores.use_only_relays(client)
     handle = client.put(DATA)
-    script = "import os, tiflow; handle = tiflow.Client().put(bytes(9_000_000)); os._exit(0)"
+    script = "import os, tiflow; handle = tiflow.connect().put(bytes(9_000_000)); os._exit(0)"
     subprocess.run(
         [sys.executable, "-c", script], env=os.environ | cluster.client_environment(), check=True, timeout=LONG_S
     )

@@ -98,7 +98,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
         gate.stat()
         return bytes(2 * size)
 
-    with tiflow.cluster():
+    with tiflow.connect():
         order.options(id="order").start()
     assert client.wait("order", timeout_s=LONG_S).state == "failed"
     other = client.run_python(len, [DATA]).id

@@ -62,7 +62,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
     disks: Disks, new_cluster: NewCluster, tmp_path: Path
 ):
     cluster = new_cluster(executors=1, data_dir=tmp_path, master_config=RESERVE | {"keepalive-ttl": "3s"})
-    client = cluster.client(timeout_s=3.0)
+    client = cluster.client(timeout=3.0)
     running = client.run_command(["sleep", "8"])
     eventually(lambda: running.info().running == 1)
     submissions = Submissions(client)
@@ -117,7 +117,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
         disk.leave(MIB)
     eventually(lambda: all(status.disk_free_bytes < 2 * MIB for status in cluster.status().values()))
     with pytest.raises(TiflowError):  # the rest of the reserve is for elections
-        cluster.client(timeout_s=1.5).cancel(moved.id)
+        cluster.client(timeout=1.5).cancel(moved.id)
     for disk in disks.values():
         disk.remove()
 

@@ -54,7 +54,7 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
         return results
 
     faults, until_s = Counter[str](), time.monotonic() + FAULTS_S
-    with tiflow.cluster(cluster.master_addrs), ThreadPoolExecutor(CLIENTS) as threads:
+    with tiflow.connect(cluster.master_addrs), ThreadPoolExecutor(CLIENTS) as threads:
         clients = [threads.submit(run_orders) for _ in range(CLIENTS)]
         try:
             while time.monotonic() < until_s or not faults["executor"]:

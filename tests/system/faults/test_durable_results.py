@@ -69,7 +69,7 @@ def test_results_survive_a_power_cut_and_then_their_executor(
         executor_config=EXECUTORS,
     )
     client, runs = cluster.client(), tmp_path / "runs"
-    with tiflow.cluster(cluster.master_addrs):
+    with tiflow.connect(cluster.master_addrs):
         waiting = client.job(single.workflow.start(str(runs)).id)
     eventually(lambda: sum(step.kind == "signal" for step in waiting.steps().steps), within_s=LONG_S)
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero | tr '\\0' x"
@@ -217,7 +217,7 @@ def test_a_step_waits_for_its_second_machine(new_cluster: NewCluster, tmp_path: 
     broken, runs = tmp_path / "broken", tmp_path / "runs"
     patches = {"m1": BROKEN_MACHINE.format(path=str(broken))}
     cluster = new_cluster(masters=1, executors=1, slots=1, patches=patches)
-    with tiflow.cluster(cluster.master_addrs):
+    with tiflow.connect(cluster.master_addrs):
         job = cluster.client().job(single.impatient.start(str(runs), str(broken)).id)
 
     eventually(lambda: (info := job.info()).ended_at_ms or "disk is broken" in str(info.waiting), within_s=LONG_S)

@@ -83,7 +83,7 @@ def test_a_map_continues_after_all_masters_were_restarted(new_cluster: NewCluste
 CLIENT = """
 import os, sys, tiflow
 from tests.support.work import pooled
-pool = tiflow.Client(os.environ["TIFLOW_MASTER_ADDRS"]).executor(id="orphan", client_ttl_s=2)
+pool = tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"]).executor(id="orphan", client_ttl_s=2)
 futures = [pool.submit(pooled.hold, sys.argv[1], str(number), "/nonexistent") for number in range(10)]
 print("submitted", flush=True)
 futures[0].result()
@@ -273,4 +273,4 @@ def test_a_pool_deletes_results_while_it_is_still_open(new_cluster: NewCluster):
 
 def test_a_pool_needs_a_master(new_cluster: NewCluster):
     with pytest.raises(tiflow.errors.Unavailable, match="no master answered"):
-        tiflow.Client("127.0.0.1:9", timeout_s=0.5).executor()
+        tiflow.connect("127.0.0.1:9", timeout=0.5).executor()

@@ -9,17 +9,19 @@ from collections.abc import Iterator
 
 import pytest
 
+from tiflow.client.local_cluster import LocalCluster
+
 from tests.support.cluster import eventually
 from tests.support.ports import free_ports
-from tiflow.client.local_cluster import local_cluster
 
 os.environ.pop("SSL_CERT_FILE", None)  # httpx refuses the empty file that tests/conftest.py names
 
 
 @pytest.fixture(scope="session")
 def master_addrs() -> Iterator[str]:
-    with local_cluster() as addresses:
-        yield addresses
+    cluster = LocalCluster()
+    yield cluster.address
+    cluster.terminate()
 
 
 @pytest.fixture(scope="session")

@@ -24,7 +24,7 @@ import pytest
 import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, eventually
 from tests.support.ports import free_ports
-from tiflow.client.local_cluster import local_cluster
+from tiflow.client.local_cluster import LocalCluster
 
 EXAMPLES = REPOSITORY / "examples"
 Run = Callable[..., str]
@@ -127,7 +127,9 @@ def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: 
             (tmp_path / file.name).write_text(file.read_text().replace("https://chat.example", url))
         if tool == "tiflow":
             stack.enter_context(mock.patch.dict(os.environ, environment))
-            environment["TIFLOW_MASTER_ADDRS"] = stack.enter_context(local_cluster())
+            local = LocalCluster()
+            stack.callback(local.terminate)
+            environment["TIFLOW_MASTER_ADDRS"] = local.address
             assert python("-m tiflow deploy nightly_tiflow.py") == 0
             start = partial(python, "-m tiflow schedule trigger nightly")
         elif tool == "prefect":
@@ -174,7 +176,7 @@ def test_the_http_server_answers_while_a_task_runs(master_addrs: str, popen: Cal
         return httpx.get(f"http://127.0.0.1:{port}/primes/{below}", timeout=60)
 
     eventually(lambda: get(1), retry=(httpx.ConnectError,))
-    with ThreadPoolExecutor() as threads, tiflow.Client(master_addrs) as client:
+    with ThreadPoolExecutor() as threads, tiflow.connect(master_addrs) as client:
         slow = threads.submit(get, 999_999_999)
         pool = eventually(lambda: next((job for job in client.list() if job.running), None))
         assert get(100).json() == {"primes": 25}

@@ -27,7 +27,7 @@ def gated(text):
 def updaters():
     return sum(thread.name == "tiflow-notebook" for thread in threading.enumerate())
 
-cluster = tiflow.cluster()
+cluster = tiflow.connect()
 """
 
 
@@ -105,7 +105,7 @@ def test_tables_follow_the_calls_and_their_threads_end(notebook: Notebook):
     notebook.wait_for(connection, f"{counts}\nabs: 1 of 1 ended")
     assert "&lt;script&gt;" in notebook.displays[futures]["text/html"]
     assert "<script>" not in notebook.displays[futures]["text/html"]
-    assert notebook.run("len(cluster._unread.lines())") == "1", "a table does not count as reading the error"
+    assert notebook.run("len(cluster._calls._unread.lines())") == "1", "a table does not count as reading the error"
     notebook.run("cluster.close()")
     notebook.wait_for(connection, "^cluster .*, closed")
     notebook.wait_for(pool, "^pool .*, ended\nabs: 1 of 1 ended, 1 succeeded$")
@@ -139,7 +139,7 @@ def test_cells_redefine_tasks_their_helpers_and_classes(notebook: Notebook):
 
 
 def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebook: Notebook, cluster: Cluster):
-    notebook.run("future = gated.submit('1'); job = cluster.client.run_command(['sleep', '600'])")
+    notebook.run("future = gated.submit('1'); job = cluster.run_command(['sleep', '600'])")
     cluster.signal("m1", signal.SIGSTOP)
     try:
         job, future, connection = map(notebook.run, ("job", "future", "cluster"))
@@ -156,5 +156,5 @@ def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebo
     notebook.run("job.cancel(); cluster.close(cancel=True)")
     eventually(lambda: notebook.run("updaters()") == "0")
     notebook.run("tiflow.client.display.notebook.SILENCE_S_MAX = 0")
-    gone = notebook.run("tiflow.JobHandle(tiflow.Client('127.0.0.1:1', timeout_s=0.1), 'gone', 1)")
+    gone = notebook.run("tiflow.JobHandle(tiflow.connect('127.0.0.1:1', timeout=0.1), 'gone', 1)")
     notebook.wait_for(gone, "^job gone\nUnavailable: .*\nno longer updated")

@@ -37,7 +37,7 @@ def test_a_flow_runs_on_the_cluster_and_prefect_knows_its_tasks(
         "skipped": ["NotReady", "NotReady"],
         "error": "KeyError('on purpose')",
     }
-    with tiflow.Client(master_addrs) as client:
+    with tiflow.connect(master_addrs) as client:
         assert [job.id for job in client.list() if not job.ended] == []
 
     def read(kind: str) -> list[dict]:

@@ -86,7 +86,7 @@ if __name__ == "__main__":
     def from_script():
         return traceback.extract_stack()[-1].line, len(text.TEXT)
 
-    tiflow.Client().deploy(from_script)
+    tiflow.connect().deploy(from_script)
 """,
 }
 
@@ -161,7 +161,7 @@ def test_the_version_of_a_script_with_a_class_changes_only_with_its_code(cluster
     def version(price: int) -> bytes:
         script = (
             f"import tiflow\nclass Book: price = {price}\ndef sell(): return Book.price\n"
-            "print(tiflow.Client().deploy(tiflow.workflow(sell), dry_run=True).version)"
+            "print(tiflow.connect().deploy(tiflow.workflow(sell), dry_run=True).version)"
         )
         return subprocess.check_output([sys.executable, "-c", script], env=os.environ | cluster.client_environment())
 
@@ -195,7 +195,7 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
         ("queue.py", "", "another module named queue"),
         ("empty.py", "from shop import order", "empty.py: has no jobs"),
         ("broken.py", "import missing", "broken.py:2: cannot be imported: ModuleNotFoundError"),
-        ("eager.py", "from shop import echo\ntiflow.cluster(); echo.start()", "move the submission below"),
+        ("eager.py", "from shop import echo\ntiflow.connect(); echo.start()", "move the submission below"),
         (
             "daily.py",
             "@tiflow.workflow\ndef fine(): ...\n@tiflow.workflow(cron='@daily')\ndef f(x): ...",

@@ -63,12 +63,12 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     assert "OF_EXECUTOR" in files["executors/e2/settings.json"]
     assert [name for name, text in files.items() if "planted" in text or cluster.admin_token() in text] == []
 
-    with tiflow.Client(cluster.master_addrs, token=token, ca_path=cluster.tls.ca_path) as viewer:
+    with tiflow.connect(cluster.master_addrs, token=token, ca_path=cluster.tls.ca_path) as viewer:
         diagnosis = diagnose(viewer, everything)
         assert "masters/m1: needs the role admin" in diagnosis.missing
         secret = token.split("_")[2]  # the token ends with the fingerprint of the CA, which is public
         assert secret not in "".join(unpack(bundle).values())
-    with tiflow.Client(cluster.master_addrs, token=token[:-4] + "zzzz", ca_path=cluster.tls.ca_path) as stranger:
+    with tiflow.connect(cluster.master_addrs, token=token[:-4] + "zzzz", ca_path=cluster.tls.ca_path) as stranger:
         assert {status for _, status in found(stranger.diagnose(), "credentials")} == {"fail"}
 
     for name in ("m1", "m2", "e2"):

@@ -111,9 +111,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     assert (code, "admin-token" in text) == (503, True), text
     eventually(lambda: get(executor, "/readyz")[0] == 503 and metrics(executor)["executor_connected"] == 0)
     # the command must not wait for the normal timeout
-    monkeypatch.setattr(
-        "tiflow.cli.admin.cluster.connect", lambda timeout_s=3_600: cluster.client(timeout_s=timeout_s)
-    )
+    monkeypatch.setattr("tiflow.cli.admin.cluster.connect", lambda timeout_s=3_600: cluster.client(timeout=timeout_s))
     shown = CliRunner().invoke(status)
     assert "no quorum" in shown.stderr
     assert "unknown" in shown.stdout

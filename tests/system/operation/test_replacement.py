@@ -41,7 +41,7 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         return ",".join(entry.format(name=name, address=address) for name, address in cluster.addresses.items())
 
     def accepts(token: str) -> bool:
-        with tiflow.Client(cluster.addresses["m1"], ca_path=cluster.tls.ca_path, token=token) as caller:
+        with tiflow.connect(cluster.addresses["m1"], ca_path=cluster.tls.ca_path, token=token) as caller:
             with suppress(tiflow.Unauthenticated):
                 return caller.whoami().role == "admin"
             return False
@@ -50,7 +50,7 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         argv = cluster._processes[name].argv
         argv[argv.index("--peers") + 1] = peers()
     with cluster:
-        client, gate = cluster.client(timeout_s=30 * SLOWDOWN), cluster.directory / "gate"
+        client, gate = cluster.client(timeout=30 * SLOWDOWN), cluster.directory / "gate"
         job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
         old_token, old_peers, old_address = cluster.admin_token("m3"), peers(), cluster.addresses["m3"]
         eventually(lambda: accepts(old_token) and client.get(job.id).state == "running")
@@ -106,10 +106,10 @@ def scenario() -> None:
     named: Any = SimpleNamespace(on=network.on, addresses={name: f"{name}.test" for name in network.addresses})
     config = {"keepalive-ttl": f"{8 * SLOWDOWN:g}s"}
     with Cluster(executors=1, slots=2, network=named, master_config=config) as cluster:
-        client, gate = cluster.client(timeout_s=30 * SLOWDOWN), cluster.directory / "gate"
+        client, gate = cluster.client(timeout=30 * SLOWDOWN), cluster.directory / "gate"
         job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
         name = cluster.wait_leader()
-        only_there = tiflow.Client(cluster.addresses[name], timeout_s=30 * SLOWDOWN)
+        only_there = tiflow.connect(cluster.addresses[name], timeout=30 * SLOWDOWN)
         (before,) = only_there.executors()
 
         def works() -> bool:

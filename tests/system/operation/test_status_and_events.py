@@ -21,7 +21,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     second, third = (name for name in cluster.masters if name != first)
     addresses = ",".join(cluster.addresses[name] for name in (first, second, third))
     for address in cluster.addresses.values():  # a master learns the names of the others when it asks them
-        with tiflow.Client(address) as one:
+        with tiflow.connect(address) as one:
             one.raft_status()
     with (tmp_path / "events").open("w") as file:
         argv = [sys.executable, "-m", "tiflow", "events", "-f", "--json", "--master-addrs", addresses]
@@ -50,7 +50,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     cluster.pause(first)  # the leader, and the master that all commands ask first
     leader = cluster.wait_leader(other_than=first)
     shows("status", 0, f"master {first} is down; a majority needs {second} and {third}", f"{leader} leader")
-    with tiflow.Client([cluster.addresses[second], cluster.addresses[third]]) as others:
+    with tiflow.connect([cluster.addresses[second], cluster.addresses[third]]) as others:
         others.run_command(["true"], id="b", selectors=["gpu=1"]).cancel()
     eventually(lambda: "b canceled" in followed("job"))
 
@@ -96,7 +96,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
 
     cluster.kill(last)
     with pytest.raises(tiflow.Unavailable, match="no master answered"):
-        cluster.client(timeout_s=0.2).overview()
+        cluster.client(timeout=0.2).overview()
     cluster.restart(last)
     shows("status", 1, f"Last known state, from {last}")
     cluster.restart(leader)
@@ -123,6 +123,6 @@ def test_a_reader_learns_that_events_are_missing(new_cluster: Callable[..., Clus
 def test_without_a_master_the_default_address_suggests_tiflow_dev(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tiflow.rpc.to_masters.DEFAULT_ADDRESS", "127.0.0.1:1")
     for address in ("127.0.0.1:1", "127.0.0.1:2"):
-        with tiflow.Client(address, timeout_s=0.1) as client, pytest.raises(tiflow.Unavailable) as error:
+        with tiflow.connect(address, timeout=0.1) as client, pytest.raises(tiflow.Unavailable) as error:
             next(client.cluster_events(follow=True))
         assert ("tiflow dev" in str(error.value)) == (address == "127.0.0.1:1")

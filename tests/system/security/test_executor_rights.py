@@ -201,10 +201,10 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
 
 def test_tasks_of_all_kinds_submit_to_their_own_project(callers: Callers):
     submitter = callers.client(callers.token("submitter", "red"))
-    code = "import tiflow; print(tiflow.Client().run_command(['true']).wait().project, end='')"
+    code = "import tiflow; print(tiflow.connect().run_command(['true']).wait().project, end='')"
 
     def nested(_: object) -> tuple[str, int]:
-        with tiflow.Client() as client, client.executor(id="inner") as pool:
+        with tiflow.connect() as client, client.executor(id="inner") as pool:
             return client.get("inner").project, len(pool.submit(bytes, 1_000).result())
 
     assert next(submitter.run_command([sys.executable, "-c", code], result="stdout").results()).value == "red"

@@ -94,11 +94,11 @@ def test_a_token_in_the_environment_comes_before_a_certificate_there(
     token, tls = cluster.client().tokens.create("ada", "viewer"), cluster.tls
     paths = {"ca_path": tls.ca_path, "cert_path": tls.cert_path, "key_path": tls.key_path}
     monkeypatch.setenv("TIFLOW_TOKEN", token)
-    with tiflow.Client(cluster.master_addrs, **paths) as client:
+    with tiflow.connect(cluster.master_addrs, **paths) as client:
         assert client.whoami().name == "ops"
     for key, path in paths.items():
         monkeypatch.setenv(f"TIFLOW_{key.upper()}", path)
-    with tiflow.Client(cluster.master_addrs) as client:
+    with tiflow.connect(cluster.master_addrs) as client:
         assert client.whoami().name == "ada"
 
 

@@ -34,7 +34,7 @@ def test_another_user_can_neither_call_nor_read_nor_replace_a_master(
             calls = (channel.unary_unary(path).future(b"\xc1", 60, FORGED) for path in PATHS.values())
             return {call.code().name for call in calls}
 
-    with tiflow.Client(address) as client:
+    with tiflow.connect(address) as client:
         assert client.whoami().role == "admin"
     assert "UNAUTHENTICATED" not in codes(own.channel_options(address))
     for proof in ([], other.channel_options(address), own.channel_options("127.0.0.1:1")):

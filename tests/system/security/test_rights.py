@@ -72,7 +72,7 @@ class Callers:
         own = (
             {"token": proof} if isinstance(proof, str) else {"cert_path": proof.cert_path, "key_path": proof.key_path}
         )
-        return self._stack.enter_context(tiflow.Client(self.follower, ca_path=self.guest.ca_path, **own))
+        return self._stack.enter_context(tiflow.connect(self.follower, ca_path=self.guest.ca_path, **own))
 
     def walk(self, proof: str | Tls, address: str, bodies: dict[str, bytes] | None = None) -> dict[str, str]:
         """Return the status of each method. The default body is invalid, so a call that passes changes nothing."""

@@ -58,7 +58,7 @@ class Workload:
         def long_task() -> None:
             with starts.open("a") as file:
                 file.write("started\n")
-            with tiflow.Client(timeout_s=WAIT_S) as client:
+            with tiflow.connect(timeout=WAIT_S) as client:
                 while not stop.exists():
                     assert client.run(bytes, LARGE_BYTES) == bytes(LARGE_BYTES)
                     with rounds.open("a") as file:
@@ -158,7 +158,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
     with self_signing_cluster(tmp_path) as cluster:
         old, new = shutil.copytree(cluster.certificates, tmp_path / "old"), tmp_path / "new"
         places = {"m1": tmp_path / "etc", "m2": tmp_path / "m2/tls", "m3": tmp_path / "m3/tls"}
-        admin = cluster.client(timeout_s=WAIT_S)
+        admin = cluster.client(timeout=WAIT_S)
         admin.secrets.put("default/db", "hunter2")
         for name in ("e1", "late"):
             (tmp_path / f"{name}.token").write_text(admin.tokens.create_for_executor(name))
@@ -176,7 +176,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
         begin = ("cert", "rotate", str(new), "--from", str(old))
         finish = ("cert", "rotate", str(new), "--finish")
 
-        with tiflow.Client(context="ada", timeout_s=WAIT_S) as ada, Workload(ada, tmp_path).running() as workload:
+        with tiflow.connect(context="ada", timeout=WAIT_S) as ada, Workload(ada, tmp_path).running() as workload:
             # step 1, with a crash of the leader while only one master has the new CA
             assert "master m1 lacks the new ca.pem" in refusal(cluster, *begin, "--timeout", "0")
             leader = cluster.wait_leader()
@@ -260,7 +260,7 @@ def test_the_key_of_the_secrets_is_rotated_while_jobs_run(tmp_path: Path):
         return {path.name for path in cluster.data_dir(name).glob("secret-keys/[0-9a-f]*")}
 
     with Cluster(executors=1, slots=4, master_config=TIMINGS) as cluster:
-        client = cluster.client(timeout_s=WAIT_S)
+        client = cluster.client(timeout=WAIT_S)
         client.secrets.put("default/db", "hunter2")
         (old_key,) = eventually(lambda: keys("m1"))
 

@@ -352,7 +352,7 @@ async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start:
 
 
 def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
-    code = "import tiflow; print(*(one.value for one in tiflow.Client().run_python('builtins:abs', [-3]).results()))"
+    code = "import tiflow; print(*(one.value for one in tiflow.connect().run_python('builtins:abs', [-3]).results()))"
     patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
     config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
     with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:

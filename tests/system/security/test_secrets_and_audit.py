@@ -106,8 +106,8 @@ def test_a_secret_named_tiflow_token_gives_a_task_its_role(cluster: Cluster):
     job = client.run_command([sys.executable, "-m", "tiflow", "whoami"], secrets=secrets, result="stdout")
 
     assert "operator" in next(job.results()).value
-    assert client.run(lambda: tiflow.Client().whoami().role, secrets=secrets) == "operator"
-    assert client.run(lambda: tiflow.Client().whoami().role) == "submitter"
+    assert client.run(lambda: tiflow.connect().whoami().role, secrets=secrets) == "operator"
+    assert client.run(lambda: tiflow.connect().whoami().role) == "submitter"
     with pytest.raises(tiflow.InvalidArgument, match="TIFLOW_TOKEN_FILE"):
         client.run_command(["true"], secrets={"TIFLOW_TOKEN_FILE": "default/ops"})
 

@@ -58,7 +58,7 @@ def archived(admin: tiflow.Client, *jobs: tiflow.JobHandle) -> None:
 
 
 def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant):
-    script = "import os, tiflow; job = tiflow.Client().get(os.environ['TIFLOW_JOB_ID']); print(job.project, job.id)"
+    script = "import os, tiflow; job = tiflow.connect().get(os.environ['TIFLOW_JOB_ID']); print(job.project, job.id)"
     clients = {name: tenant(name) for name in projects}
     jobs = [
         one.run_command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()

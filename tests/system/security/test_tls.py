@@ -100,7 +100,7 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     ada, guest = (certificates.issue(secure.certificates, named(name), [], days=1) for name in ("ada", "guest"))
     forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
 
-    with tiflow.Client([secure.addresses[follower]], **ada._asdict()) as client:
+    with tiflow.connect([secure.addresses[follower]], **ada._asdict()) as client:
         client.run_command(["sleep", "600"], id="whose")
     with open_channel(secure.addresses[leader], Tls(*guest), []) as channel:
         channel.unary_unary(api.path(api.CancelJob))(
@@ -117,7 +117,7 @@ def test_only_clients_with_an_allowed_common_name_are_served(new_cluster: Callab
     guest = certificates.issue(cluster.certificates, named("guest"), [], days=1)
 
     assert cluster.client().run_command(PRINT).wait().state == "succeeded"
-    with tiflow.Client(cluster.master_addrs, **guest._asdict()) as client, pytest.raises(PermissionDenied) as caught:
+    with tiflow.connect(cluster.master_addrs, **guest._asdict()) as client, pytest.raises(PermissionDenied) as caught:
         client.executors()
     assert "guest" in str(caught.value)
     assert "cert-allowed-cn" in str(caught.value)

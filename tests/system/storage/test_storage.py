@@ -194,7 +194,7 @@ def test_failed_requests_end_and_leave_no_files(new_cluster):
         checkpoints.put("second", LARGE)
     eventually(lambda: len(files(cluster, "m1")) == 1)
     with pytest.raises(tiflow.Unavailable):
-        sum(map(len, cluster.client(timeout_s=1).backup()))
+        sum(map(len, cluster.client(timeout=1).backup()))
 
 
 def damaged_copies(path: Path) -> Iterator[Path]:

@@ -258,7 +258,7 @@ def executor(master: FakeMaster) -> Iterator[FakeExecutor]:
 
 @pytest.fixture
 def client(master: FakeMaster) -> Iterator[Client]:
-    with Client(master.address, timeout_s=30.0) as client:
+    with Client(master.address, timeout=30.0) as client:
         yield client
 
 

@@ -394,7 +394,7 @@ def test_a_repeated_deletion_succeeds(client: Client, master: Any):
 
 
 def test_invalid_addresses_are_refused_at_once():
-    with pytest.raises(InvalidArgument, match="master_addrs is empty"):
+    with pytest.raises(InvalidArgument, match="address is empty"):
         Client("")
     with pytest.raises(InvalidArgument, match="has no port"):
         Client("ip0")

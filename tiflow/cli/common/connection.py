@@ -58,7 +58,7 @@ def _new_client(timeout_s: float | None) -> "Client":
     return Client(
         options.master_addrs or None,
         context=options.context or None,
-        timeout_s=timeout_s or (WATCH_S if options.watch else TIMEOUT_S),
+        timeout=timeout_s or (WATCH_S if options.watch else TIMEOUT_S),
         refused_s=REFUSED_S,
         token=read_token(options.token_file, "--token-file") if options.token_file else "",
         ca_path=options.ca_path,

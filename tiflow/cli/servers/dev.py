@@ -231,7 +231,7 @@ class Cluster:
         executors = sum(child.kind == "executor" for child in self.children)
         deadline_s = time.monotonic() + READY_S_MAX
         reason = "no master responds"
-        with Client(self.master_addrs, timeout_s=2.0) as client:
+        with Client(self.master_addrs, timeout=2.0) as client:
             while not stop.asked:
                 for child in self.children:
                     if not child.running:

@@ -61,7 +61,7 @@ class PoolExecutor(Executor):
 
     Example::
 
-        with tiflow.Client("ip0:10240,ip1:10240,ip2:10240").executor() as pool:
+        with tiflow.connect("ip0:10240,ip1:10240,ip2:10240").executor() as pool:
             for size in pool.map(os.path.getsize, paths, chunksize=100):
                 print(size)
     """

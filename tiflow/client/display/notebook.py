@@ -21,7 +21,7 @@ from tiflow.views.records import JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client.calls.pool_job import PoolJob
-    from tiflow.client.connection import Cluster
+    from tiflow.client.calls.pools import Pools
 
 REFRESH_S = 0.5
 LIVE_MAX = 16  #: tables that are updated, each by a thread; a further one stops the oldest
@@ -60,15 +60,14 @@ def show_job(id: str, info: Callable[[], JobInfo]) -> None:
     _Display(read, last)
 
 
-def show_cluster(cluster: "Cluster") -> None:
+def show_calls(title: str, calls: "Pools") -> None:
     def read() -> Table:
-        is_closed = cluster._is_closed and all(row.ended == row.total for row in cluster._tally.rows())
-        with cluster._lock:
-            notes = _silence(cluster._jobs)
-        return Table(title + ", closed" * is_closed, cluster._tally.rows(), notes, is_closed)
+        is_closed = calls._is_closed and all(row.ended == row.total for row in calls._tally.rows())
+        with calls._lock:
+            notes = _silence(calls._jobs)
+        return Table(title + ", closed" * is_closed, calls._tally.rows(), notes, is_closed)
 
-    title = f"{'local ' * cluster.is_local}cluster {','.join(cluster.client._arguments[0])}"
-    _Display(read, Table(title, cluster._tally.rows()))  # another thread may have the lock and wait for a leader
+    _Display(read, Table(title, calls._tally.rows()))  # another thread may have the lock and wait for a leader
 
 
 def show_pool(job: "PoolJob") -> None:

@@ -35,7 +35,7 @@ class Leases:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._reset()
-        _all.add(self)
+        after_fork(self._reset)  # the leases belong to the parent, which has the thread
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
@@ -107,15 +107,3 @@ class Leases:
                 except TiflowError:
                     continue  # for example, its project was deleted
         self._renewed_at_s = began_at_s
-
-
-_all: "weakref.WeakSet[Leases]" = weakref.WeakSet()
-
-
-def _forget_after_fork() -> None:
-    """The leases belong to the parent, which has the thread."""
-    for leases in list(_all):
-        leases._reset()
-
-
-after_fork(_forget_after_fork)

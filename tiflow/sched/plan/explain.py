@@ -296,6 +296,7 @@ def _explain_step(state: State, group: Group) -> Explanation:
         reason=held if group.steps else what,
         waits_for=what,
         signal=signal,
+        has_timer=any(steps.steps[one].spec.wait_ms for one in steps.open),
     )
 
 

@@ -1,0 +1,151 @@
+"""`tiflow.connect`, and the client that calls use when they name none."""
+
+import os
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+
+from tiflow.base.values import parse_address
+from tiflow.client.client import Client
+from tiflow.client.connection import current_connection, oldest_connection
+from tiflow.client.contexts import Context, read_config
+from tiflow.client.local_cluster import LocalCluster
+from tiflow.client.options import check_type
+from tiflow.client.shipping.refs import Handle
+from tiflow.client.submission import check_imported
+from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
+from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_masters import TIMEOUT_S
+
+T = TypeVar("T")
+
+CONNECT_S = 1.0
+
+_automatic: dict[object, Client] = {}  #: the client that a call has connected, by the task in which it did
+
+
+def connect(
+    address: str | Sequence[str] | None = None,
+    *,
+    context: str | None = None,
+    token: str = "",
+    ca_path: str = "",
+    cert_path: str = "",
+    key_path: str = "",
+    local: bool | None = None,
+    timeout: float | str | timedelta = TIMEOUT_S,
+) -> Client:
+    """Connect to a cluster, and return the client. Tasks and workflows use this cluster from now on.
+
+    Without `address` and `context`, this uses the first of: the cluster that the current connection has named or
+    started, the configured cluster (TIFLOW_MASTER_ADDRS or a context), a running `tiflow dev`, and a new cluster on
+    this machine. The connection lasts until the end of its `with` block, until `Client.close`, or until the end of
+    the program. It also works in forked children.
+
+    Example::
+
+        with tiflow.connect() as client:
+            print(square.submit(7).result())
+
+    Args:
+        address: One or more masters, as "host:port,host:port" or a list.
+        context: Name of a context from `tiflow config set-context`. Its credentials replace the environment variables
+            below.
+        token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
+            TIFLOW_TOKEN_FILE, which is set in every task, or ~/.config/tiflow/tokens/HOST:PORT.
+        ca_path: PEM file with the certificate authority of a cluster with TLS. Default: TIFLOW_CA_PATH, or the
+            authority whose fingerprint is in the token.
+        cert_path: PEM file with the client's certificate. Default: TIFLOW_CERT_PATH.
+        key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
+        local: True always starts a cluster on this machine, and False never does. Closing the connection waits for
+            the jobs of such a cluster, and then stops it.
+        timeout: Time after which a request fails if no master answers: seconds, "30s" or a timedelta.
+
+    Raises:
+        InvalidArgument: An address or the context is invalid, or the certificates do not match.
+        FailedPrecondition: The local cluster did not start.
+    """
+    check_type("local", local, bool | None)
+    credentials = {"token": token, "ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
+    named: dict[str, Any] = {key: value for key, value in credentials.items() if value != ""}
+    if address is not None:
+        named["address"] = address
+    if context is not None:
+        named["context"] = context
+    if local and named:
+        raise InvalidArgument(f"local = True: starts a new cluster, so leave out {' and '.join(named)}")
+    outer = current_connection()
+    if outer is not None and address is None and context is None and not local:
+        named = outer._named | named
+    cluster = None
+    if local or (local is None and not (named or _is_configured() or _is_dev_running())):
+        check_imported()
+        cluster = LocalCluster()
+        named = {"address": cluster.address}
+        if local is None:
+            print(
+                f"tiflow: no cluster is configured; started one on this machine, {cluster.address}", file=sys.stderr
+            )
+    client = Client(**named, timeout=timeout)
+    client._named = named
+    if cluster is not None:
+        client._local = cluster
+        client._close_at_exit()
+    client._make_current()
+    return client
+
+
+def current_client() -> Client:
+    """Return the client for a call. Connects if a cluster is configured, but never starts one.
+
+    Raises:
+        FailedPrecondition: There is no connection, and no cluster is configured.
+    """
+    connection = current_connection()
+    if connection is not None:
+        return cast("Client", connection)
+    task = own_task()
+    client = _automatic.get(task)
+    if client is not None and not client._is_closed:
+        return client
+    check_imported()
+    if not _is_configured():
+        connection = oldest_connection()
+        if connection is not None:
+            return cast("Client", connection)
+        if not _is_dev_running():
+            raise FailedPrecondition(
+                "no cluster is configured; set TIFLOW_MASTER_ADDRS or a context, or call tiflow.connect() first. "
+                "Only tiflow.connect() starts a local cluster"
+            )
+    for earlier in _automatic.copy():
+        if earlier != task or client is not None:
+            _automatic.pop(earlier, None)
+    return _automatic.setdefault(task, Client())  # the first thread wins
+
+
+def put(value: T, *, project: str = "") -> Handle[T]:
+    """Store a value in the current cluster, as `Client.put` does."""
+    if running.job is not None:
+        raise FailedPrecondition("put() is not supported inside a workflow; return the value from a task instead")
+    return current_client().put(value, project=project)
+
+
+def _is_configured() -> bool:
+    """Whether the user means a certain cluster. A local one would hide that this cluster is down."""
+    if any(name in os.environ for name in (*CLUSTER_VARIABLES, *CREDENTIAL_VARIABLES)):
+        return True
+    return bool(read_config().current_context)
+
+
+def _is_dev_running() -> bool:
+    """Whether something listens at the addresses that clients use by default."""
+    for address in choose(Context(()))[1].master_addrs:
+        with suppress(OSError), socket.create_connection(parse_address(address, "address"), CONNECT_S):
+            return True
+    return False
