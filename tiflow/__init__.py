@@ -52,6 +52,7 @@ __all__ = [
     "FailedPrecondition",
     "Finding",
     "FollowUpInfo",
+    "Future",
     "GroupProgress",
     "Handle",
     "HoldInfo",
@@ -103,7 +104,6 @@ __all__ = [
     "TokenInfo",
     "Unauthenticated",
     "Unavailable",
-    "Workers",
     "Workflow",
     "__version__",
     "as_completed",
@@ -116,7 +116,6 @@ __all__ = [
     "sleep",
     "task",
     "wait",
-    "workers",
     "workflow",
 ]
 
@@ -125,6 +124,7 @@ _WITHOUT_CLIENT = {
     "Limits": "tiflow.spec.model",
     "PlacementPolicy": "tiflow.spec.model",
     "RetryPolicy": "tiflow.spec.model",
+    "Future": "tiflow.python.future",
     "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",
     "task": "tiflow.sdk.task",

@@ -10,6 +10,7 @@ from tiflow.master.archive.mirror import Mirror
 from tiflow.master.archive.mirror_source import MirrorSource
 from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
+from tiflow.meta.archive_file import Keep
 from tiflow.raft.node import RaftNode
 from tiflow.raft.storage.snapshot import HEAD, MAGIC
 from tiflow.sched.apply.machine import Machine
@@ -77,7 +78,8 @@ class Master(Member):
         self.checkpoints = ReplicatedCheckpoints(
             machine, self.proposer, self.node.barrier, copy, values, self.mirror, term
         )
-        retention = Retention(0, *world.archive_limits, trusts_clock=lambda: True)
+        age_ms, size_bytes = world.archive_limits
+        retention = Retention(0, Keep(age_ms, age_ms), size_bytes, trusts_clock=lambda: True)
         self.jobs = Archive(machine, self.proposer, copy, self.checkpoints, self.mirror, retention, term)
 
     def _wake_projector(self):

@@ -9,10 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tiflow.client.local_cluster import LocalCluster
-
 from tests.support.cluster import eventually
 from tests.support.ports import free_ports
+from tiflow.client.local_cluster import LocalCluster
 
 os.environ.pop("SSL_CERT_FILE", None)  # httpx refuses the empty file that tests/conftest.py names
 

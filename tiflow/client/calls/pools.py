@@ -10,6 +10,7 @@ from typing import Any
 from tiflow.client.calls.pool import PoolExecutor
 from tiflow.client.calls.pool_job import THREAD_NAME, BrokenPool, PoolJob
 from tiflow.client.calls.pool_output import name_of
+from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.calls.tally import Tally
 from tiflow.client.calls.unread import Unread
 from tiflow.client.submission import current_directory
@@ -22,6 +23,7 @@ class Pools:
     """The pools of a connection. Thread-safe."""
 
     def __init__(self, new_pool: Callable[..., PoolExecutor]) -> None:
+        self.runner = ClusterRunner(self.send)
         self._new_pool = new_pool
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
