@@ -146,8 +146,8 @@ def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause
     assert "calls.py" not in trace, "the frames of tiflow are removed"
 
 
-def test_an_exception_that_cannot_be_pickled_is_described(pool: PoolExecutor):
-    with pytest.raises(calls.RemoteError, match="Heavy: holds a lock") as caught:
+def test_an_exception_that_cannot_be_pickled_keeps_its_type(pool: PoolExecutor):
+    with pytest.raises(pooled.Heavy, match="holds a lock") as caught:
         pool.submit(pooled.heavy).result(LONG_S)
     assert "pooled.py" in str(caught.value.__cause__)
 

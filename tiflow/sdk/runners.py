@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Iterable
 from typing import Any, cast
 
-from tiflow.client.calls.call_options import pool_options, retry_on_of
+from tiflow.client.calls.call_options import pool_options
 from tiflow.python import running
 from tiflow.python.runner import Arguments, Function, Runner, callable_of, workflow_runner
 
@@ -35,9 +35,9 @@ class _Steps:
 
             return result()
         given = pool_options(options) if options else {}
-        return running.job.call(callable_of(function), given, retry_on_of(options), args, kwargs)
+        return running.job.call(callable_of(function), given, args, kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         options = function.explicit_options
         given = pool_options(options)
-        return [running.job.submit(callable_of(function), given, retry_on_of(options), *call) for call in calls]
+        return [running.job.submit(callable_of(function), given, *call) for call in calls]

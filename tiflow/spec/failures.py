@@ -2,7 +2,6 @@
 
 import sys
 import traceback
-from functools import reduce
 
 from tiflow.errors import redact
 from tiflow.spec.model import ERROR_CHARS_MAX, RetryPolicy
@@ -32,10 +31,10 @@ def _names(name: str, kind: type) -> bool:
         return True
     # a class can have further names, such as json:JSONDecodeError and IOError
     module, _, qualified = name.rpartition(":")
-    try:
-        return reduce(getattr, qualified.split("."), sys.modules.get(module or "builtins")) is kind
-    except AttributeError:
-        return False
+    found: object = sys.modules.get(module or "builtins")
+    for part in qualified.split("."):
+        found = getattr(found, part, None)
+    return found is kind
 
 
 def describe(error: BaseException) -> str:

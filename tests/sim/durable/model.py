@@ -163,7 +163,7 @@ class Model:
             left = [one for one in state.steps.of(job.uid).signals.values() if one.name == spec.name]
             self.require(all(one.is_taken for one in left), "a wait times out although it has a signal", step)
         if spec.kind == CALL and not outcome.error:
-            value = calls.value_of(self._blobs.get(outcome.data, outcome.data))
+            value = calls.decode(self._blobs.get(outcome.data, outcome.data))
             self.require(value[:4] == known.effects.get((spec.number, step.attempt)), "a wrong outcome", step)
             self.require(step.attempt == known.attempts[spec.number], "an outcome of an old attempt", step)
             inputs = [known.ended.get(number) for number in spec.needs]

@@ -10,10 +10,11 @@ from msgspec import msgpack
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
+from tiflow.python.raised import CallFailed
 from tiflow.replay import entry, perform
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.model import Placement
-from tiflow.spec.failures import CannotRun, TryAgain
+from tiflow.spec.failures import CannotRun
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP, RESULT_INLINE_BYTES_MAX, GroupSpec
 
@@ -128,10 +129,10 @@ class Process:
         attempt = running.Attempt(spec, placement.attempt, placement.failures, self._job_key, placement.id)
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
-        except (CannotRun, TryAgain) as error:
+        except (CannotRun, CallFailed) as error:
             self.check_alive()
             self.model.check_end(self, str(error))
-            return "failed", {"error": str(error), "final": isinstance(error, CannotRun)}
+            return "failed", {"error": str(error), "final": getattr(error, "final", True)}
         self.check_alive()
         self.model.check_end(self, "")
         assert len(result) <= RESULT_INLINE_BYTES_MAX or placement.group == MASTER_GROUP

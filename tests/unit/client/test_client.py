@@ -28,7 +28,8 @@ from tiflow.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from tiflow.python import calls, last_resort, running, versions
+from tiflow.python import calls, last_resort, running, script, versions
+from tiflow.python.encoding import POSITION_BYTES
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
@@ -228,7 +229,7 @@ def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
 
     python = master.specs[client.run_python(function, ["a"]).id].groups[0].work
 
-    assert (python.function.endswith(name), python.pickled) == (True, b"")
+    assert (python.function.endswith(name), python.functions) == (True, ())
     assert last_resort.split(python.path) == ([str(tmp_path)], [sysconfig.get_path("purelib")])
 
 
@@ -236,12 +237,13 @@ def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client
     local, item = (client.run_python(*work) for work in ((lambda item: item + 1, [1]), (math.floor, [(1, 2)])))
 
     by_value, by_name = (master.specs[job.id].groups[0].work for job in (local, item))
-    assert pickle.loads(by_value.pickled)(1) == 2
+    assert pickle.loads(by_value.functions[0])(1) == 2
     assert "<lambda>" in by_value.function
-    assert (by_name.function, by_name.pickled) == ("math:floor", b"")
+    assert (by_name.function, by_name.functions) == ("math:floor", ())
     assert by_value.python == by_name.python == versions.PYTHON
     assert master.specs[local.id].groups[0].selectors[0].values == (versions.PYTHON,)
-    assert calls.decode(encode(msgpack.decode(master.specs[item.id].groups[0].items[0])[0])) == (1, 2)
+    (call,) = msgpack.decode(master.specs[item.id].groups[0].items[0])
+    assert script.Loader().load(call.data[POSITION_BYTES:]) == (((1, 2),), {})
     with pytest.raises(
         InvalidArgument, match=r"items\[1\] cannot be pickled: TypeError: cannot pickle '_thread\.lock'"
     ):

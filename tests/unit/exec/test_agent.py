@@ -13,7 +13,7 @@ from msgspec import Raw, msgpack
 from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.outbox import Report
-from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, GroupSpec, KeptResult, Python
+from tiflow.spec.model import NOT_STARTED, Command, Framework, GroupSpec, KeptResult, Python
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
@@ -57,7 +57,10 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
     assert (reports(agent), agent.has(1)) == ([("succeeded", 1, 0, 1)], False)
 
 
-@pytest.mark.parametrize(("tasks", "work", "url"), [(2, PYTHON, ""), (1, Call((b"f",)), ""), (1, PYTHON, "s3://a")])
+@pytest.mark.parametrize(
+    ("tasks", "work", "url"),
+    [(2, PYTHON, ""), (1, Python("", attached=True, functions=(b"f",)), ""), (1, PYTHON, "s3://a")],
+)
 def test_results_of_batches_and_in_a_shared_store_are_reported_at_once(tasks, work, url):
     agent = leased()
     (run,) = agent.assign([assignment(1, tasks, work=work)], 0.0)
@@ -374,7 +377,7 @@ def test_a_running_task_that_is_revoked_is_stopped_and_the_others_continue():
 
 def test_the_batch_size_for_calls_of_a_function_does_not_depend_on_their_group():
     agent = leased()
-    work = Call((b"f",))
+    work = Python("", attached=True, functions=(b"f",))
     (run,) = agent.assign([assignment(1, 1, work=work)], now=0.0)
     agent.succeeded(0, run.number, [b"x"], 10, now=0.1)
     agent.batch_ended(0, run.number, now=0.1)

@@ -113,7 +113,6 @@ from tiflow.spec.model import (
     After,
     Attachment,
     Blob,
-    Call,
     Cause,
     Command,
     Files,
@@ -318,8 +317,8 @@ class Recorder:
         gpu = Selector("gpu", "in", ("a100", "h100"))
         retry = RetryPolicy(3, 0.005, 1.5, 7)
         command = Command(("true",), result="stdout")
-        python = Python("m:f", pickled=b"p", main=b"m", python="3.11", cloudpickle="3")
-        call = Call((b"f",), main=b"m", initializer=b"i")
+        python = Python("m:f", functions=(b"p",), main=b"m", python="3.11", cloudpickle="3")
+        call = Python("", attached=True, functions=(b"f",), main=b"m", initializer=b"i")
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
             GroupSpec(
@@ -347,7 +346,9 @@ class Recorder:
         kept = msgpack.encode([[9_999, b"sha"]] * 2)
         events = (
             TaskEvent(placement.id, 0, 2, "succeeded", kept, cpu_us=5, memory_bytes=6),
-            TaskEvent(placement.id, 2, 3, "failed", error="no such function", final=True),
+            TaskEvent(
+                placement.id, 2, 3, "failed", error="no such function", final=True, exception=msgpack.encode(b"x")
+            ),
         )
         self.propose(
             BlockTasks(placement.id, (3,), stalled=True),
@@ -489,7 +490,13 @@ class Recorder:
         if job is None:
             return
         items = (msgpack.encode([b"x"] * 5),)
-        group = GroupSpec(f"call-{step}", Call((b"f",), ("/p",), "3.11", "3"), 5, items, retry=RetryPolicy(1))
+        group = GroupSpec(
+            f"call-{step}",
+            Python("", ("/p",), (b"f",), python="3.11", cloudpickle="3", attached=True),
+            5,
+            items,
+            retry=RetryPolicy(1),
+        )
         old = tuple(name for name in self.machine.state.group_names.get(job.uid, ()))
         add = AddGroup(job.uid, job.added + 1, group, old[:2])
         self.propose(add, add)

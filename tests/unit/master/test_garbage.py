@@ -36,11 +36,11 @@ from tiflow.sched.state.commands import PlaceTasks, SubmitJob, TaskEvents
 from tiflow.sched.state.model import JobState, Placement
 from tiflow.spec import selectors
 from tiflow.spec.items import items_encode
-from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Python, Selector
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
 from tiflow.spec.validate import check_job
 
 ITEMS = items_encode(["a", {"k": 1}])
-WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Call((b"f",)))
+WORKS = (Command(("echo", "{item}")), Python("a:b", ("/x",)), Python("", attached=True, functions=(b"f",)))
 JOBS = [
     JobSpec("j", (GroupSpec("main", work, 2, ITEMS, (Selector("zone", "eq", ("a",)),)),), open=True) for work in WORKS
 ]

@@ -26,7 +26,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Job, JobState, TaskState
 from tiflow.sched.state.snapshot import decode_state, encode_state
-from tiflow.spec.model import Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 
 @pytest.fixture
@@ -41,7 +41,9 @@ def open_job(cluster: Cluster, **fields: Any) -> Job:
 def add(
     cluster: Cluster, job: Job, number: int, *, name: str = "g", count: int = 1, drop: tuple[str, ...] = ()
 ) -> Job:
-    spec = GroupSpec(name, Call((b"f",)), count, (msgpack.encode([b""] * count),), retry=POLICY)
+    spec = GroupSpec(
+        name, Python("", attached=True, functions=(b"f",)), count, (msgpack.encode([b""] * count),), retry=POLICY
+    )
     return cluster.apply(AddGroup(job.uid, number, spec, drop))
 
 
@@ -320,7 +322,7 @@ def test_a_snapshot_contains_pools(cluster):
 
 def lost(cluster: Cluster, results: bytes = KEPT, **fields: Any) -> Job:
     """Return a running job whose first result was lost with its executor."""
-    spec = GroupSpec("g", Call((b"f",)), 2, (msgpack.encode([b"", b""]),))
+    spec = GroupSpec("g", Python("", attached=True, functions=(b"f",)), 2, (msgpack.encode([b"", b""]),))
     job = cluster.apply(SubmitJob(JobSpec("j", (spec,), **fields), "t", cluster.now_ms))
     executor = cluster.register()
     cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=results)

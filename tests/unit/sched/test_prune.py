@@ -26,7 +26,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.snapshot import decode_state, encode_state
-from tiflow.spec.model import After, Call, Command, GroupSpec, JobSpec
+from tiflow.spec.model import After, Command, GroupSpec, JobSpec, Python
 
 DAY_MS = 86_400_000
 
@@ -175,8 +175,15 @@ def test_an_archive_contains_only_its_job(cluster: Cluster):
 def test_an_archive_contains_the_arguments_of_a_pool(cluster: Cluster):
     executor = cluster.register()
     job = cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "token", cluster.now_ms))
-    for number, work in enumerate((Call((bytes(1_000),)), Call((bytes(999),)), Command(("x" * 1_000,))), 1):
-        items = (msgpack.encode([b"1"]),) if isinstance(work, Call) else ()
+    for number, work in enumerate(
+        (
+            Python("", attached=True, functions=(bytes(1_000),)),
+            Python("", attached=True, functions=(bytes(999),)),
+            Command(("x" * 1_000,)),
+        ),
+        1,
+    ):
+        items = (msgpack.encode([b"1"]),) if isinstance(work, Python) else ()
         cluster.apply(AddGroup(job.uid, number, GroupSpec(f"g{number}", work, items=items)))
         place = Place(job.uid, f"g{number}", 0, 1, 1, executor.uid, executor.incarnation)
         cluster.event(cluster.apply(PlaceTasks((place,)))[0], "succeeded", results=KEPT)

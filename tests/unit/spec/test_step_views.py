@@ -1,6 +1,5 @@
 """Previews of the outcomes of steps."""
 
-import pickle
 from pathlib import Path
 
 import pytest
@@ -12,14 +11,21 @@ from tiflow.views.steps import PREVIEW_CHARS, preview
 
 @pytest.mark.parametrize(
     ("value", "shown"),
-    [(None, "null"), (True, "true"), (-(2**70), str(-(2**70))), (float("nan"), "nan"), ("é\n", '"é\\n"'), ([1], "")],
+    [
+        (None, "null"),
+        (True, "true"),
+        (-(2**70), str(-(2**70))),
+        (float("nan"), "nan"),
+        ("é\n", '"é\\n"'),
+        ([1], "[1]"),
+    ],
 )
-def test_only_scalars_have_a_preview(value: object, shown: str):
-    assert preview(calls.success(value), "call") == shown
+def test_plain_values_have_a_preview(value: object, shown: str):
+    assert preview(calls.encode(value)) == shown
 
 
 def test_a_preview_is_short():
-    assert len(preview(calls.success("x" * 1_000), "call")) == PREVIEW_CHARS
+    assert len(preview(calls.encode("x" * 1_000))) == PREVIEW_CHARS
 
 
 def test_no_pickle_is_loaded_and_damaged_data_has_no_preview(tmp_path: Path):
@@ -27,9 +33,6 @@ def test_no_pickle_is_loaded_and_damaged_data_has_no_preview(tmp_path: Path):
         def __reduce__(self) -> object:
             return Path.touch, (tmp_path / "loaded",)
 
-    pickles = pickle.dumps(Attack()), pickle.dumps("text")[:-3], b"\x8e" + b"\xff" * 8, b""
-    for data in (*(msgpack.encode([True, one]) for one in pickles), calls.encode(Attack()), b"\xc1", b""):
-        assert preview(data, "call") == ""
     for data in (calls.encode(Attack()), b"\xc1", b"\x91" * 4_000, msgpack.encode(msgpack.Ext(1, b"x"))):
-        assert preview(data, "signal") == ""
+        assert preview(data) == ""
     assert not (tmp_path / "loaded").exists()

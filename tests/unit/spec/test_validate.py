@@ -16,7 +16,6 @@ from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
     MEMBER_RETRY,
     After,
-    Call,
     Command,
     Framework,
     GroupSpec,
@@ -41,7 +40,6 @@ pythons = st.builds(
     Python, function=st.sampled_from(["a:b", "pkg.mod:Class.method"]), path=st.lists(texts, max_size=2).map(tuple)
 )
 pool_calls = st.builds(
-    Call,
     functions=st.lists(st.binary(min_size=1, max_size=8), min_size=1, max_size=2).map(tuple),
     path=st.lists(texts, max_size=2).map(tuple),
     python=st.sampled_from(["", "3.11"]),
@@ -75,7 +73,7 @@ resources = st.dictionaries(ids, st.integers(1, 1 << 53), max_size=3).map(lambda
 @st.composite
 def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
     work = draw(commands | pythons | pool_calls)
-    items = items_encode(draw(st.lists(texts, min_size=isinstance(work, Call), max_size=300)))
+    items = items_encode(draw(st.lists(texts, max_size=300)))
     names = (
         ("retry_on", st.sampled_from([1, 255, -9]))
         if isinstance(work, Command)
@@ -190,7 +188,6 @@ def of(**changes: object) -> JobSpec:
         (of(work=Command(("true",), result="stderr")), 'result = "stderr": must be one of stdout'),
         (of(work=Python("f")), 'function = "f": must be MODULE:FUNCTION'),
         (of(work=Python(":f")), "must be MODULE:FUNCTION"),
-        (of(work=Call(())), "functions: calls need functions and items"),
         (of(work=Framework("")), 'type = "": must be 1 to 128'),
         (of(work=Framework("x" * 33)), "type: must have 1 to 32 characters, got 33"),
         (of(work=Framework("a", "b c")), 'kind = "b c": must'),

@@ -41,13 +41,6 @@ class CallOptions(TypedDict, total=False):
     output: str | None  #: "show", the default, prints the output of the calls in this process; "log" only logs it
 
 
-def retry_on_of(options: Mapping[str, Any]) -> Any:
-    """Return the exceptions that are retried, as after `except`."""
-    if not options.get("retries"):
-        return ()
-    return options.get("retry_on", Exception)
-
-
 def pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Translate `CallOptions` to `PoolOptions`. Raises TypeError and InvalidArgument."""
     for name in options:
@@ -65,6 +58,7 @@ def pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
 def _retry(retries: Any, retry_on: Any, backoff: Any) -> RetryPolicy:
     if retries is not None and (type(retries) is not int or not 0 <= retries < ATTEMPTS_MAX):
         raise InvalidArgument(f"retries = {retries!r:.80}: must be a whole number from 0 to {ATTEMPTS_MAX - 1}")
+    kinds: tuple[Any, ...] = ()
     if retry_on is not None:
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
@@ -77,6 +71,7 @@ def _retry(retries: Any, retry_on: Any, backoff: Any) -> RetryPolicy:
         attempts=None if retries is None else retries + 1,
         backoff_s=None if backoff is None else _seconds(backoff, "backoff", 0, 3_600_000),
         backoff_multiplier=None if backoff is None else 2,
+        retry_on=tuple(f"{kind.__module__}:{kind.__qualname__}" for kind in kinds),
     )
 
 

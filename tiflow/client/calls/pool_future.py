@@ -15,6 +15,7 @@ from tiflow.client.display import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Kept
 from tiflow.client.shipping.refs import Handle, InputFuture
 from tiflow.python import calls
+from tiflow.python.raised import InitializerFailed
 
 if TYPE_CHECKING:
     from tiflow.client.calls.pool_job import PoolJob
@@ -178,6 +179,8 @@ class SentGroup:
 def set_outcome(future: PoolFuture, outcome: bytes | Handle[Any]) -> None:
     try:
         value = outcome if isinstance(outcome, Handle) else calls.decode(outcome)
+    except InitializerFailed:
+        raise
     except BaseException as error:  # noqa: BLE001  what the call raised, or what its pickle does
         future.set_exception(error)
     else:

@@ -10,7 +10,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import BrokenExecutor, CancelledError, Future, InvalidStateError
+from concurrent.futures import BrokenExecutor, CancelledError, InvalidStateError
 from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -604,10 +604,11 @@ class PoolJob:
                 set_outcome(future, outcome)
         except InvalidStateError:
             return  # canceled, or stopped
-        self._clean_up(future)
-        if isinstance(error := Future.exception(future), InitializerFailed):
+        except InitializerFailed as error:
             self._mark_broken(str(error))
             self._cancel_job()
+            return
+        self._clean_up(future)
 
     def _mark_running(self, future: PoolFuture) -> bool:
         """Mark a call as running, unless this was done before. Return False if it was canceled at the same time."""

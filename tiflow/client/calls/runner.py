@@ -1,14 +1,12 @@
 """The runner outside of workflows."""
 
-import functools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
-from tiflow.client.calls.call_options import pool_options, retry_on_of
+from tiflow.client.calls.call_options import pool_options
 from tiflow.errors import FailedPrecondition
-from tiflow.python.calls import call_with_retries
 from tiflow.python.runner import Arguments, Function, callable_of
 
 
@@ -23,8 +21,6 @@ class ClusterRunner:
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         sent, options = callable_of(function), pool_options(function.explicit_options)
-        if retry_on := retry_on_of(function.explicit_options):
-            sent = functools.partial(call_with_retries, sent, retry_on)
         if isinstance(calls, Sequence):
             return self._send(sent, options, calls)
         futures = []

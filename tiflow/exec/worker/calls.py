@@ -45,7 +45,7 @@ class Calls:
             self._initialize(work.initializer)
         if type(item) is not msgpack.Ext or item.code != CALL:
             return self._function(work.functions[0], script.Loader()), None
-        data = item.data
+        data = bytes(item.data)
         position, arguments = int.from_bytes(data[:POSITION_BYTES]), data[POSITION_BYTES:]
         if work.functions:
             return self._load_both(work.functions[position], "the arguments", arguments)
@@ -103,7 +103,7 @@ class Calls:
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
             reason = describe_with(error, hints.add_note(error))
-            raise InitializerFailed(f"the initializer failed: {reason}") from None
+            raise InitializerFailed(f"the initializer of the pool failed: {reason}") from None
         self._initialized = True
 
     def _function(self, pickled: bytes, loader: script.Loader) -> Function:

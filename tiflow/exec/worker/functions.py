@@ -78,7 +78,7 @@ class Functions:
         if self._calls is not None:
             self._calls.begin()
         if batch.items or not batch.blob_dir:
-            item = _decode(batch.items[index - batch.start]) if batch.items else index
+            item: Any = _decode(batch.items[index - batch.start]) if batch.items else index
         else:
             item = index if (raw := self._pages.item(batch.spec, batch.blob_dir, index)) is None else _decode(raw)
         function = arguments = None
