@@ -14,6 +14,7 @@ from tiflow.exec.reports.journal import Journal
 from tiflow.exec.worker.main import Settings
 from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security.tls import Credentials
+from tiflow.spec.model import AMOUNT_MAX
 
 
 @dataclass
@@ -46,6 +47,7 @@ class ExecutorContext:
     channels: Channels
     masters: Masters
     tasks: Scope  #: background tasks that live at most as long as the executor; a failure stops the executor
+    memory_bytes: int = AMOUNT_MAX  #: the resource `memory` of this executor
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
     recent_output: RecentOutput = field(default_factory=RecentOutput)
     oom_kills: OomKills = field(default_factory=OomKills)

@@ -43,6 +43,7 @@ from tiflow.rpc.options import SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
 from tiflow.rpc.to_peers import Channels, Masters
+from tiflow.spec.model import AMOUNT_MAX
 from tiflow.security import expiry
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import EXECUTOR
@@ -266,6 +267,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,
+        memory_bytes=startup.resources.get("memory", AMOUNT_MAX),
     )
 
 

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from contextvars import Context, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
@@ -11,18 +12,24 @@ from tiflow.spec.model import Attachment, GroupSpec, Packages
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
 
+class Leaving(BaseException):
+    """Unwinds the function of a workflow that must wait, so that its process can run other tasks."""
+
+
 class Process(Protocol):
     """What a worker process does for the tasks of durable jobs."""
 
     stopped: bool  #: whether the task was told to stop
-    #: whether a stop raises TaskStopped. Otherwise the process leaves, so that no `finally` block takes steps
+    is_leaving: bool  #: whether `leave` was called; then the function must not begin another step
+    #: whether a stop raises TaskStopped. Otherwise the process exits, so that no `finally` block takes steps
     unwinds: bool
 
     def ask(self, request: bytes) -> bytes:
         """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
 
     def leave(self, error: str = "") -> Never:
-        """Exit at once. The task continues in another attempt or, with an error, has failed."""
+        """Raise `Leaving`. Whatever the function does next, the task continues in another attempt or, with an error,
+        has failed. If the task was stopped, or the function does not end soon, the process exits instead."""
 
 
 class Attempt(NamedTuple):
@@ -45,10 +52,23 @@ failures = 0  #: in a worker process: the earlier attempts of the current task t
 #: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
+_context = Context()  #: see `keep_context`
+
+
+def keep_context() -> None:
+    """Make the present values of all context variables the initial values of later attempts. A worker process calls
+    this after `setup` and imports."""
+    global _context
+    _context = copy_context()
+
+
+def in_new_context(function: Callable[..., Any], /, *args: Any) -> Any:
+    """Call a function as a new attempt, which sees no context variable that another call has set."""
+    return _context.copy().run(function, *args)
 
 
 def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a function and return its value. An `async def` function runs in a new event loop.
+    """Call a function and return its value. An `async def` function runs in the event loop of the process.
 
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
     exits when it leaves the function.
@@ -58,9 +78,9 @@ def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         value = function(*args, **kwargs)
         kind = type(value)
         if kind is CoroutineType:
-            import asyncio  # imported late: few functions need it
+            from tiflow.python import event_loop  # imported late: few functions need asyncio
 
-            value = asyncio.run(value)
+            value = event_loop.run(value, keeps_tasks=is_importing)
     except BaseException as error:
         if os.getpid() != pid:
             exit_process(error)

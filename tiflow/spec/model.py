@@ -59,6 +59,15 @@ BLOB_BYTES_MAX = 1 << 40
 ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
 REQUIREMENTS_MAX = 1_000
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
+#: the variables that set the number of threads of OpenMP, BLAS and similar libraries
+THREAD_VARIABLES = (
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+)
 
 
 class Blob(NamedTuple):
@@ -86,6 +95,16 @@ class Command(Record, frozen=True, tag="command", tag_field="work"):
     result: Annotated[str, OneOf(("", "stdout"))] = ""
 
 
+class Program(Record, frozen=True):
+    """One version of the code of a client process, or one deployed version. Its jobs share worker processes."""
+
+    #: "": no other job shares the worker processes, as for job files, whose code may change at any time
+    id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
+    #: the client's directories of installed packages, for the end of sys.path, if the worker runs the same `python`
+    installed: tuple[str, ...] = ()
+    python: str = ""  #: minor version, for example 3.11
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """A Python function that runs in a reused worker process.
 
@@ -102,6 +121,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     durable: bool = False
     #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
     code: bytes | Blob = b""
+    program: Program = Program()
 
 
 class Call(Record, frozen=True, tag="call", tag_field="work"):
@@ -114,6 +134,7 @@ class Call(Record, frozen=True, tag="call", tag_field="work"):
     cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
     main: bytes = b""  #: the client's sys.argv and the definitions of its `__main__` (`tiflow.python.script`)
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
+    program: Program = Program()
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):
@@ -361,6 +382,12 @@ class GroupSpec(Record, frozen=True):
     isolated: bool = False  #: whether each call runs in a new process
     #: tasks of the group that may run at the same time; 0 means unlimited
     concurrency: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+
+    @property
+    def threads(self) -> int:
+        """The default of THREAD_VARIABLES: the whole cores of the resource `cpu`, and at least 1. 0 without `cpu`."""
+        cpu_milli = self.resources.get("cpu", 0)
+        return cpu_milli and max(1, cpu_milli // 1_000)
 
     @property
     def has_pages(self) -> bool:

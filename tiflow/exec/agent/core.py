@@ -492,6 +492,10 @@ class Agent:
         """Return the assignments that have unfinished tasks."""
         return [placement.assignment for placement in self._placements.values()]
 
+    def running(self) -> list[Assignment]:
+        """Return the assignment of each busy slot."""
+        return [batch.placement.assignment for batch in self._batches if batch is not None]
+
     def has(self, placement_id: int) -> bool:
         """Whether a placement has unfinished tasks."""
         return placement_id in self._placements
@@ -499,7 +503,7 @@ class Agent:
     def jobs(self) -> set[int]:
         """Return the uids of the jobs that have unfinished tasks here."""
         waiting = {placement.assignment.job_uid for placement in self._placements.values()}
-        return waiting | {batch.placement.assignment.job_uid for batch in self._batches if batch is not None}
+        return waiting | {assignment.job_uid for assignment in self.running()}
 
     def runs(self, job_uid: int, group: str, index: int, attempt: int) -> bool:
         """Whether this attempt may still write to its log."""

@@ -11,6 +11,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 PID_MAX = 1 << 22  #: highest process id of Linux
+FREE_MEMORY_MIN = 0.1  #: share of the memory below which it is short
+#: for cgroups of versions 2 and 1: the limit, the usage, and the prefix of the counters in memory.stat
+_MEMORY_FILES = ("memory.max", "memory.current", ""), ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
+_CACHES = "active_file", "inactive_file"
 
 
 class Capacity(NamedTuple):
@@ -37,13 +41,26 @@ def detect(root: str | Path = "/") -> Capacity:
         quota = _cpu_quota_milli(directory)
         if quota is not None:
             cpu_milli = min(cpu_milli, quota)
-    memory_bytes = _memory_total(root)
+    memory_bytes = _counter(root / "proc/meminfo", "MemTotal:") * 1_024
     for directory in _cgroups(root, "memory"):
         for name in ("memory.max", "memory.limit_in_bytes"):
             text = _text(directory / name)
             if text.isdigit():
                 memory_bytes = min(memory_bytes, int(text)) if memory_bytes else int(text)
     return Capacity(max(1, cpu_milli), memory_bytes)
+
+
+def is_memory_short(root: str | Path = "/") -> bool:
+    """Return whether the machine or a cgroup of this process has little memory left. Cached files count as free."""
+    meminfo = Path(root, "proc/meminfo")
+    for directory in _cgroups(Path(root), "memory"):
+        for limit_file, usage_file, prefix in _MEMORY_FILES:
+            limit, usage = _text(directory / limit_file), _text(directory / usage_file)
+            if limit.isdigit() and usage.isdigit():
+                cached = sum(_counter(directory / "memory.stat", prefix + kind) for kind in _CACHES)
+                if int(limit) - int(usage) + cached < FREE_MEMORY_MIN * int(limit):
+                    return True
+    return _counter(meminfo, "MemAvailable:") < FREE_MEMORY_MIN * _counter(meminfo, "MemTotal:")
 
 
 def oom_kills(root: str | Path = "/") -> int:
@@ -89,10 +106,11 @@ def _cpu_quota_milli(directory: Path) -> int | None:
     return None  # "max", -1, or missing
 
 
-def _memory_total(root: Path) -> int:
-    for line in _text(root / "proc/meminfo").splitlines():
-        if line.startswith("MemTotal:"):
-            return int(line.split()[1]) * 1_024
+def _counter(path: Path, name: str) -> int:
+    """Return the number after `name` in a file with one counter per line; 0 if there is none."""
+    for line in _text(path).splitlines():
+        if line.startswith(f"{name} "):
+            return int(line.split()[1])
     return 0
 
 

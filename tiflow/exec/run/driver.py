@@ -20,6 +20,7 @@ from tiflow.exec.run.output_files import OutputCollector
 from tiflow.spec import names
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key
+from tiflow.spec.model import THREAD_VARIABLES
 from tiflow.spec.notifications import event_variables
 
 #: The number of a batch, the index of its running task, and the time at which that task started (see `procs.now`).
@@ -111,6 +112,9 @@ class Driver(ABC, Generic[P]):
         """Return the environment variables of a batch."""
         assignment = run.assignment
         variables = self._context.cluster.variables | assignment.variables
+        if assignment.spec.threads:
+            unset = [name for name in THREAD_VARIABLES if name not in self._context.settings.env]
+            variables |= dict.fromkeys(unset, str(assignment.spec.threads))
         if assignment.spec.cause:
             variables |= event_variables(assignment.spec.cause, assignment.job_key, assignment.project)
         return variables | identity_variables(run)

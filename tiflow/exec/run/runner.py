@@ -86,6 +86,8 @@ class Runner:
                     driver = self._driver_for(run.assignment)
                     self._slot_drivers[run.slot] = driver
                     waiting += driver.start(run)
+                    if "memory" in run.assignment.spec.resources:
+                        self.workers.make_room()
                 case Skip(slot, number):
                     self._slot_drivers[slot].skip(slot, number)
                 case Terminate(slot, reason):

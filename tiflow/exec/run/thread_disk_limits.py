@@ -26,9 +26,10 @@ class LimitEnforcer:
         self._reserve_bytes = config.retention.disk_reserve.bytes
 
     async def run(self) -> None:
-        """Check the running attempts periodically, until canceled."""
+        """Check the running attempts and the idle worker processes periodically, until canceled."""
         while True:
             await asyncio.sleep(CHECK_S)
+            self._runner.workers.trim()
             attempts = self._runner.processes()
             if attempts:
                 await self._check_threads(attempts)

@@ -1,10 +1,12 @@
-"""The pool of worker processes. Each serves one job and exits after it.
+"""The pool of worker processes. Each serves one program (`tiflow.spec.model.Program`), in all of its jobs.
 
-    clean ──first batch──▶ busy ◀──next batch── idle ──job ended, or least recently used──▶ exiting
+    clean ──first batch──▶ busy ◀──next batch── idle ──keep_warm has passed, or its memory is needed──▶ exiting
 
-Clean processes are forked in advance, so that the first task of a job starts faster. An idle process has imported the
-modules of its job and runs the job's next batch, in any slot. Durable jobs with the same code and project count as
-one job here, because a process of their own would cost more than their steps.
+Clean processes are forked in advance, so that the first task of a program starts faster. An idle process has imported
+the modules of its program, and runs the program's next batch in any slot.
+
+A process is bound to a single job, and exits when that job ends, if the job has no program id or if its tasks have
+left child processes or threads running.
 """
 
 import asyncio
@@ -15,21 +17,18 @@ from collections.abc import Callable, Collection
 import structlog
 from msgspec.structs import replace
 
-from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.linux import capacity
+from tiflow.exec.linux.procs import now
 from tiflow.exec.run.step_calls import StepCalls
-from tiflow.exec.run.worker_process import Key, WorkerProcess
+from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.spec.model import Call, Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
-#: While jobs come less than RUSH_S apart, there are RUSH_EXTRA more clean processes: a new one is not ready in time.
-RUSH_S, RUSH_EXTRA = 0.03, 2
-WORKERS_PER_SLOT = 2  #: busy and idle processes per slot, so that two jobs can alternate in a slot
+IDLE_PER_SLOT = 2  #: idle processes per slot, so that several programs can alternate in a slot
+IDLE_EXTRA = 16  #: further idle processes, because a workflow that waits briefly has a process but no slot
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
-IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader's `Ended` message was lost
-DURABLE_IDLE_S_MAX = 3.0  #: the same for durable jobs, which may wait for days
-SHARED_S_MAX = 60.0  #: age from which a process gets no further durable job, so that new ones see changed files
 
 log = structlog.get_logger()
 
@@ -51,33 +50,32 @@ class WorkerPool:
         self._ending: dict[str, WorkerProcess] = {}  #: processes that exit or are being killed, by token
         self._kill_timers: dict[str, asyncio.TimerHandle] = {}  #: of those that were not killed yet, oldest first
         self.forked = 0
-        self._last_job = 0, float("-inf")  #: uid of the last job that got a clean process, and the time
-        self._clean_wanted = self._slots
         self._refilling: asyncio.TimerHandle | None = None
-        self._sweeping: asyncio.TimerHandle | None = None
         self._guardian.set_up_workers(self._settings)
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
-        """Run a batch in an idle process of its job, or in a clean one."""
-        key = _key(run.assignment)
-        process = self._take_idle(run.assignment, key)
+        """Run a batch in an idle process of its program, or in a clean one."""
+        assignment = run.assignment
+        key = _key(assignment)
+        process = self._take_idle(assignment, key)
         if process is None:
-            process = self._take_clean(run.assignment)
+            if "gpu" in assignment.spec.resources:  # only the exit of a process frees its memory on a GPU
+                self._end_idle(lambda other: other.has_used_gpu and other.key != key)
+            process = self._take_clean(assignment)
             process.key = key
-            process.assignment = replace(run.assignment, items=())
-            process.shared_until_s = asyncio.get_running_loop().time() + SHARED_S_MAX
-            self._count_job(run.assignment.job_uid)
+            process.assignment = replace(assignment, items=())
         self.busy[run.slot] = process
         process.start(run, variables)
         self.refill()
 
-    def _take_idle(self, assignment: Assignment, key: Key) -> WorkerProcess | None:
+    def _take_idle(self, assignment: Assignment, key: object) -> WorkerProcess | None:
         """Return the most recently used idle process that can run the tasks of an assignment."""
-        now_s = asyncio.get_running_loop().time()
+        if assignment.spec.isolated:
+            return None
+        now_s = now()
         for process in reversed(self._idle):
-            if process.key != key or assignment.gid not in (0, process.box.gid):
-                continue
-            if process.job_uid == assignment.job_uid or now_s < process.shared_until_s:
+            is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
+            if is_available and process.key == key and assignment.gid in (0, process.box.gid):
                 self._idle.remove(process)
                 return process
         return None
@@ -85,37 +83,22 @@ class WorkerPool:
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
-        if self._settings.preload and assignment.spec.packages is not None:
-            return self._fork(preloads=False, gid=assignment.gid)  # native code cannot be unloaded
+        spec = assignment.spec
+        # native code cannot be unloaded, and reads its variables only once
+        if self._settings.preload and (spec.packages is not None or spec.env or spec.threads):
+            return self._fork(preloads=False, gid=assignment.gid)
         if assignment.gid or not self._clean:  # clean processes have given up the right to join a group
             return self._fork(gid=assignment.gid)
         return self._clean.pop(0)
 
-    def _count_job(self, uid: int) -> None:
-        last_uid, last_s = self._last_job
-        if uid == last_uid:
-            return
-        now_s = asyncio.get_running_loop().time()
-        self._clean_wanted = self._slots
-        if now_s - last_s < RUSH_S and not self._settings.preload:  # preloaded modules may be large
-            self._clean_wanted += RUSH_EXTRA
-        self._last_job = uid, now_s
-
     def refill(self) -> None:
-        """Schedule forks, so that there is a clean process for each slot, and end superfluous idle ones."""
-        if self._refilling is None and (len(self._clean) < self._clean_wanted or self._has_too_many):
+        """Schedule forks, so that there is a clean process for each slot."""
+        if self._refilling is None and len(self._clean) < self._slots:
             self._refilling = asyncio.get_running_loop().call_later(REFILL_S, self._refill)
-
-    @property
-    def _has_too_many(self) -> bool:
-        busy = min(len(self.busy), self._slots)  # there are more batches than slots while tasks are blocked
-        return len(self._idle) + busy > WORKERS_PER_SLOT * self._slots
 
     def _refill(self) -> None:
         self._refilling = None
-        while self._has_too_many:
-            self._end(self._idle.pop(0))
-        while len(self._clean) < self._clean_wanted:
+        while len(self._clean) < self._slots:
             self._clean.append(self._fork())
 
     def _fork(self, *, preloads: bool = True, gid: int = 0) -> WorkerProcess:
@@ -132,31 +115,33 @@ class WorkerPool:
         """Free the process of a slot after its batch. It becomes idle, or exits if it must be recycled."""
         process = self.busy.pop(slot)
         process.end_batch()
-        if process.must_recycle or process.is_last_batch:
+        if process.must_recycle or (process.bound_job and process.has_job_ended):
             self._end(process)
             return
-        is_durable = process.key is not None and not process.key[0]
-        idle_s = DURABLE_IDLE_S_MAX if is_durable else IDLE_S_MAX
-        process.idle_until_s = asyncio.get_running_loop().time() + idle_s
         self._idle.append(process)
-        if self._sweeping is None or process.idle_until_s < self._sweeping.when():
-            self._sweep()
+        if len(self._idle) > IDLE_PER_SLOT * self._slots + IDLE_EXTRA:
+            self._end(self._idle.pop(0))
 
     def end_jobs(self, uids: Collection[int]) -> None:
-        """End the worker processes of jobs that have ended, with all processes that their tasks have started."""
-        self._end_idle(lambda process: process.key is not None and process.key[0] in uids)
+        """End the worker processes that are bound to these jobs, with all processes that their tasks have started."""
+        self._end_idle(lambda process: process.bound_job in uids)
         for process in self.busy.values():
-            if process.key is not None and process.key[0] in uids:
-                process.is_last_batch = True
+            if process.job_uid in uids:
+                process.has_job_ended = True
 
-    def _sweep(self) -> None:
-        loop = asyncio.get_running_loop()
-        if self._sweeping is not None:
-            self._sweeping.cancel()
-        self._end_idle(lambda process: process.idle_until_s <= loop.time() + TIMER_STEP_S)
-        self._sweeping = None
-        if self._idle:
-            self._sweeping = loop.call_at(min(process.idle_until_s for process in self._idle), self._sweep)
+    def make_room(self) -> None:
+        """End the least recently used idle processes until the rest fit beside the `memory` of the running tasks."""
+        reserved_bytes = sum(one.spec.resources.get("memory", 0) for one in self._context.agent.running())
+        room_bytes = self._context.memory_bytes - reserved_bytes
+        while self._idle and sum(process.resident_bytes for process in self._idle) > room_bytes:
+            self._end(self._idle.pop(0))
+
+    def trim(self) -> None:
+        """End the idle processes whose `keep_warm` has passed or whose memory is needed. Call this periodically."""
+        self._end_idle(lambda process: process.idle_until_s <= now())
+        if self._idle and capacity.is_memory_short():
+            self._end(self._idle.pop(0))  # only one, because its exit takes time and may free enough
+        self.make_room()
 
     def _end_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
         ending = [process for process in self._idle if condition(process)]
@@ -220,10 +205,10 @@ class WorkerPool:
         """Drop all processes, after they were killed."""
         for process in self.processes.values():
             process.close(may_run=True)
-        for timer in (self._refilling, self._sweeping, *self._kill_timers.values()):
+        for timer in (self._refilling, *self._kill_timers.values()):
             if timer is not None:
                 timer.cancel()
-        self._refilling = self._sweeping = None
+        self._refilling = None
         self.processes.clear()
         self.busy.clear()
         self._idle.clear()
@@ -232,17 +217,15 @@ class WorkerPool:
         self._kill_timers.clear()
 
 
-def _key(assignment: Assignment) -> Key:
-    work = assignment.spec.work
+def _key(assignment: Assignment) -> object:
+    """Return the program, and all settings that a process applies only once. Equal keys can share a process."""
+    spec, work = assignment.spec, assignment.spec.work
     assert type(work) is Python or type(work) is Call
-    spec = assignment.spec
-    files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
-    code = (assignment.project, work.code) if type(work) is Python and work.durable else None
+    files = None
+    if spec.files is not None:
+        shared_packs = [pack for pack in assignment.packs if not pack.stop]
+        files = spec.files.working_dir, spec.files.start, shared_packs
     return (
-        0 if code else assignment.job_uid,
-        work.path,
-        spec.limits,
-        spec.directory,
-        assignment.variables | assignment.secrets,
-        (files, code),
+        (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
+        (spec.env, assignment.variables, assignment.secrets, spec.threads, spec.limits, "gpu" in spec.resources),
     )

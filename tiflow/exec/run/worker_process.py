@@ -9,7 +9,6 @@ import select
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeAlias
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -28,14 +27,11 @@ from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
 from tiflow.spec.failures import cut
-from tiflow.spec.model import Call, Limits
+from tiflow.spec.model import Call, Python
 from tiflow.spec.steps import REQUEST_BYTES_MAX
 
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
 RECEIVE_BYTES = 1 << 16
-
-#: job uid (0 if durable), sys.path, limits, directory, variables, the rest: tasks with one key share a process
-Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str], object]
 
 PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
@@ -59,13 +55,13 @@ class WorkerProcess:
         self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
         self._recent = context.recent_output
-        self.key: Key | None = None  #: the tasks that it serves; None: it is clean
+        self.key: object = None  #: identifies the tasks that it serves; None: it is clean
         self.assignment: Assignment | None = None  #: of its first batch
         self.run: Run | None = None  #: current batch; None: idle or clean
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
-        self.is_last_batch = False  #: whether its job has ended, so that it gets no further batch
+        self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
+        self.has_job_ended = False  #: whether the job of its current batch has ended
         self.idle_until_s = 0.0  #: when it exits if it is still idle
-        self.shared_until_s = 0.0  #: see SHARED_S_MAX
         self.job_uid = 0  #: of its last batch
         self.job_id = ""
         self.grace_s = 0.0  #: time that it has to exit
@@ -111,6 +107,7 @@ class WorkerProcess:
         self._read = self._ends = 0
         assignment = run.assignment
         self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
+        self.has_job_ended = False
         self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
         self.box.write_token(run)
         if assignment.secrets and not self._masks:
@@ -187,6 +184,15 @@ class WorkerProcess:
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
         return bool(self._words[worker.RECYCLE])
+
+    @property
+    def resident_bytes(self) -> int:
+        """The memory of the process after its last batch."""
+        return int(self._words[worker.RESIDENT])
+
+    @property
+    def has_used_gpu(self) -> bool:
+        return self.assignment is not None and "gpu" in self.assignment.spec.resources
 
     def position(self) -> tuple[int, float] | None:
         """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has
@@ -332,6 +338,12 @@ class WorkerProcess:
         self._logged_index = -1
 
     def end_batch(self) -> None:
+        assert self.run is not None
+        spec = self.run.assignment.spec
+        assert isinstance(spec.work, Python | Call)
+        if self._words[worker.LEFTOVERS] or not spec.work.program.id:
+            self.bound_job = self.job_uid
+        self.idle_until_s = procs.now() + spec.keep_warm_ms / 1_000
         self._close_logs()
         self._step_calls.forget(self._call_id)
         self._received.clear()

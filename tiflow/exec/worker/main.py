@@ -1,4 +1,4 @@
-"""A worker process: it is forked from the guardian and runs batches of `python` tasks of one job.
+"""A worker process: it is forked from the guardian and runs batches of `python` tasks of one program.
 
 Batches arrive over a socket. The outcomes of tasks are written to memory that is shared with the agent, so that none
 is lost when a task crashes the process. A byte on the socket notifies the agent. Durable jobs also send their
@@ -7,6 +7,7 @@ requests to the leader through the socket, and read the replies.
 
 import faulthandler
 import importlib
+import logging
 import mmap
 import os
 import select
@@ -48,6 +49,8 @@ from tiflow.spec.model import (
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
+UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
+LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another step before its process exits
 END_BYTES_MAX = 4 * ERROR_CHARS_MAX + 64  #: maximum size of an encoded End
 
 #: words at the beginning of the shared memory
@@ -62,6 +65,8 @@ PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvag
 START = 8  #: first task of the batch; set like PLACEMENT
 #: 9 to 11 are in streams.py
 NO_ROOM = 12  #: number of the last batch whose durable result has had to wait for room
+RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
+LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 WORDS = 16
 ENDS_AT = WORDS * 8
 
@@ -138,6 +143,7 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     worker = Worker(fd, memory, settings)
+    _log_at_info()
     worker.preload()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
@@ -146,6 +152,15 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     while not worker.stopped and (body := worker.receive()):
         worker.run(_decode_batch(body))
     exit_process(join_threads=not worker.stopped)
+
+
+def _log_at_info() -> None:
+    """Let records from INFO on reach stderr. The root logger gets no handler, so `logging.basicConfig` still works,
+    and any handler or level that the user configures takes precedence."""
+    logging.root.setLevel(logging.INFO)
+    assert logging.lastResort is not None
+    logging.lastResort.setLevel(logging.INFO)
+    logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
 
 
 def warm_up() -> None:
@@ -170,6 +185,12 @@ class Worker:
         self._sent: SentDirectory | None = None  #: the same, if the job has sent files
         self._meter = Meter()
         self._tasks = 0
+        self._variables: dict[str, str] = {}  #: of the last batch
+        self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
+        self._has_left_threads = False
+        self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
+        self._left = End(None, 0)  #: the End of a task that is leaving
+        self._leaves = 0  #: calls of `leave` by the current task
         self._rss_before = 0  #: resident memory after the first batch, in bytes
         self._fd = fd  #: socket to the agent; -1 in children of tasks
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
@@ -218,6 +239,8 @@ class Worker:
         """See `running.Process`."""
         if self._fd < 0:
             raise RuntimeError("a child process of a durable job cannot take steps")
+        if self.is_leaving:
+            self.leave()
         self._streams.flush()  # the process may not get any further
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
         with suppress(ConnectionError):  # the agent has died; the function must not handle that
@@ -226,18 +249,33 @@ class Worker:
             reply = self.receive()
             if reply:
                 return reply
-        return self.leave()
+        os._exit(0)
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._leaves > 0
 
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""
         self._stoppable = False
-        try:
+        if not self.is_leaving:
             if error:
                 self._streams.write_error(f"tiflow: {error}\n")
+            run_us, is_failed = (boot_ns() - self._words[STARTED_NS]) // 1_000, bool(error)
+            self._left = End(None, run_us, cut(error), final=is_failed, stopped=not is_failed, leaves=not is_failed)
+        self._leaves += 1
+        if self.stopped or self._leaves > LEAVES_MAX:
+            self._exit_after_leaving()
+        if self._leaving is None:
+            self._leaving = threading.Timer(UNWIND_S_MAX, self._exit_after_leaving)
+            self._leaving.daemon = True
+            self._leaving.start()
+        raise running.Leaving
+
+    def _exit_after_leaving(self) -> Never:
+        try:
             self._streams.flush()
-            words, run_us = self._words, (boot_ns() - self._words[STARTED_NS]) // 1_000
-            is_failed = bool(error)
-            end = _encode(End(None, run_us, cut(error), is_failed, not is_failed, *self._meter.read(), not is_failed))
+            words, end = self._words, _encode(self._left)
             count, size = divmod(words[FILLED], 1 << 32)
             self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
             words[FILLED] = count + 1 << 32 | size + len(end)
@@ -259,13 +297,16 @@ class Worker:
         words, memory, streams = self._words, self._memory, self._streams
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
+        if batch.spec.isolated:
+            last = batch.start
+        self._functions.check_code(batch)
         is_pool = type(batch.spec.work) is Call
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         notify_ns = boot_ns() + NOTIFY_NS
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
-        for count, index in enumerate(range(batch.start, batch.stop), 1):
-            if self._sent is not None and not self._sent.is_reusable():
+        for count, index in enumerate(range(batch.start, last + 1), 1):
+            if not self._is_reusable():
                 break  # a new process runs the rest
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
@@ -306,18 +347,21 @@ class Worker:
                 notify_ns = boot_ns() + NOTIFY_NS
                 os.write(self._fd, b".")
         self._tasks += batch.stop - batch.start
-        words[RECYCLE] = self._must_recycle()
+        words[RESIDENT] = resident_bytes()
+        words[LEFTOVERS] = self._has_left_threads or not unfinished.children() <= (self._children or set())
+        words[RECYCLE] = batch.spec.isolated or self._must_recycle()
         words[DONE] = batch.number
         os.write(self._fd, b".")
 
+    def _is_reusable(self) -> bool:
+        return self._functions.is_reusable and (self._sent is None or self._sent.is_reusable())
+
     def _must_recycle(self) -> bool:
-        if 0 < self._settings.tasks_max <= self._tasks or (self._sent is not None and not self._sent.is_reusable()):
+        if 0 < self._settings.tasks_max <= self._tasks or not self._is_reusable():
             return True
-        if not self._settings.growth_bytes_max:
-            return False
-        rss = resident_bytes()
+        rss = self._words[RESIDENT]
         self._rss_before = self._rss_before or rss
-        return rss - self._rss_before > self._settings.growth_bytes_max
+        return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
         self._number, running.group, running.failures = batch.number, batch.spec, batch.failures
@@ -339,7 +383,10 @@ class Worker:
                 env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
             self._files.watch()
         self._meter.begin()
-        for name, value in (batch.variables | self._paths if self._paths else batch.variables).items():
+        before, self._variables = self._variables, batch.variables | self._paths
+        for name in before.keys() - self._variables.keys():  # those of another job, such as TIFLOW_EVENT
+            os.environ.pop(name, None)
+        for name, value in self._variables.items():
             _set_variable(name.encode(), value.encode())
         return self._work_dir
 
@@ -391,6 +438,11 @@ class Worker:
             run_us = end.run_us
         except TaskStopped:  # raised outside of the task's function; inside, `_run_task` catches it
             self._stoppable = False
+        if self._leaving is not None:
+            self._leaving.cancel()
+            self._leaving.join()
+            self._leaving, self._leaves = None, 0
+            return self._left
         # also if the function has ignored the exception: its return value does not count
         return End(None, run_us, stopped=True) if self.stopped else end
 
@@ -452,6 +504,7 @@ class Worker:
             wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
         names = unfinished.join_threads(older, wait_s)
         if names:
+            self._has_left_threads = True
             self._streams.write_error(
                 f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
                 " join them, make them daemons, or raise `grace`\n"

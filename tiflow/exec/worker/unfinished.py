@@ -16,6 +16,7 @@ from itertools import count, filterfalse, islice
 from typing import Any
 from weakref import WeakSet
 
+from tiflow.exec.linux import procs
 from tiflow.python.exiting import BUFFERS, open_files
 
 WATCHED = 8  #: free descriptors; a task that uses more for a while is noticed at the next search
@@ -41,6 +42,15 @@ def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[
             return [thread.name for thread in new]
         with suppress(RuntimeError):  # it is just starting
             new[0].join(until_s - time.monotonic())
+
+
+def children() -> set[int]:
+    """Return the pids of the child processes, including the orphans that this process has adopted."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # much faster than reading /proc
+    except ChildProcessError:
+        return set()
+    return set(procs.children())
 
 
 class Files:

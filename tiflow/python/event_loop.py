@@ -1,0 +1,41 @@
+"""The event loop of a worker process. All async calls share it, because a client that a module has created, such as
+an `httpx.AsyncClient`, keeps connections that work in only one loop."""
+
+import asyncio
+import sys
+from collections.abc import Coroutine
+from functools import cache
+from typing import Any
+
+CANCEL_S_MAX = 5.0  #: time that the tasks which a call has left get to handle their cancellation
+
+
+def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
+    """Run a coroutine and return its value. Then cancel the tasks that it has left, unless `keeps_tasks`."""
+    if _loop().is_closed():
+        _loop.cache_clear()
+    loop = _loop()
+    asyncio.set_event_loop(loop)  # an earlier call may have used `asyncio.run`, which unsets it
+    older = asyncio.all_tasks(loop)
+    main = loop.create_task(coroutine)
+    try:
+        return loop.run_until_complete(main)
+    finally:
+        left = asyncio.all_tasks(loop) - older
+        if left and not keeps_tasks:
+            if main.done():
+                print(f"tiflow: canceled {len(left)} asyncio tasks that the call did not await", file=sys.stderr)
+            _cancel(loop, left, older)
+
+
+@cache
+def _loop() -> asyncio.AbstractEventLoop:
+    return asyncio.new_event_loop()
+
+
+def _cancel(loop: asyncio.AbstractEventLoop, left: set[asyncio.Task[Any]], older: set[asyncio.Task[Any]]) -> None:
+    for task in left:
+        task.cancel()
+    loop.run_until_complete(asyncio.wait(left, timeout=CANCEL_S_MAX))
+    if asyncio.all_tasks(loop) - older:  # they ignore the cancellation, or have started further tasks
+        loop.close()
