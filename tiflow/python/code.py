@@ -1,4 +1,4 @@
-"""The code of a durable job as it was at its submission: its function, its script, and the user's modules.
+"""The code of a job as it was at its start: the user's modules and, for a workflow, its function and its script.
 
 The code does not contain the directories that it came from, so every checkout of the same files gives the same bytes.
 """
@@ -10,10 +10,14 @@ import zlib
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import PurePath
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any, TypeAlias
 
 from msgspec import Struct, msgpack
+
+from tiflow.python.reducers import MAIN_NAMES
+
+NOT_OWN = ("tiflow", *MAIN_NAMES)  #: packages that are never among the user's modules
 
 Sources: TypeAlias = dict[str, tuple[str, bytes]]  #: by the name of a module: its file, and the content
 
@@ -35,6 +39,21 @@ def encode(function: str, pickled: bytes, main: bytes, modules: bytes) -> bytes:
     return msgpack.encode(Code(function, pickled and zlib.compress(pickled), main, modules))
 
 
+def own_modules(directories: Sequence[str]) -> dict[str, tuple[str, object]]:
+    """Return the file and the spec of each module that this process has imported from these directories."""
+    found = {}
+    for name, module in sys.modules.copy().items():
+        package = name.partition(".")[0]
+        if package in NOT_OWN or not issubclass(type(module), ModuleType):
+            continue
+        namespace = object.__getattribute__(module, "__dict__")  # does not load a lazy module
+        file = namespace.get("__file__")
+        starts = tuple(f"{directory.rstrip(os.sep)}{os.sep}{package}" for directory in directories)
+        if isinstance(file, str) and file.endswith(".py") and file.startswith(starts):
+            found[name] = file, namespace.get("__spec__")
+    return found
+
+
 def pack(sources: Sources) -> bytes:
     """Encode modules, with each file named relative to the directory from which it was imported."""
     if not sources:
@@ -48,35 +67,32 @@ def pack(sources: Sources) -> bytes:
 
 
 def source_of(file: str, spec: object) -> bytes:
-    """Return the content of the file of a module, also of one that `install` has provided. Raises OSError."""
+    """Return the content of the file of a module, also of one that a `Finder` has provided. Raises OSError."""
     loader = getattr(spec, "loader", None)
     return (loader if isinstance(loader, _Loader) else SourceFileLoader("", file)).get_data(file)
 
 
-def install(data: bytes, directories: Sequence[str]) -> Code:
-    """Import the modules of encoded code from its sources from now on, whatever their files have. Return the code.
-
-    `directories` is the import path of the job, in which modules look for the data files beside them.
-    """
+def unpack(data: bytes) -> tuple[Code, Sources]:
+    """Return encoded code, with `pickled` decompressed, and the sources of its modules."""
     code = decode(data)
     code.pickled = code.pickled and zlib.decompress(code.pickled)
-    sources = _decode_sources(zlib.decompress(code.modules)) if code.modules else {}
-    for name in sources:
-        if name in sys.modules and name.partition(".")[0] != "tiflow":  # the user's may shadow one that was preloaded
-            del sys.modules[name]
-    sys.meta_path.insert(0, _Finder(sources, directories))
-    return code
+    if not code.modules:
+        return code, {}
+    return code, _decode_sources(zlib.decompress(code.modules))
 
 
-class _Finder:
-    def __init__(self, sources: Sources, directories: Sequence[str]) -> None:
-        self._sources = sources
+class Finder:
+    """Imports modules from `sources`, whatever their files contain. `directories` is the import path of the job, in
+    which modules look for the data files beside them."""
+
+    def __init__(self, directories: Sequence[str]) -> None:
+        self.sources: Sources = {}
         self._directories = directories
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in self._sources:
+        if name not in self.sources:
             return None
-        relative, source = self._sources[name]
+        relative, source = self.sources[name]
         candidates = [os.path.join(directory, relative) for directory in self._directories]
         file = next(filter(os.path.exists, candidates), candidates[0])
         directory, _, base = file.rpartition("/")

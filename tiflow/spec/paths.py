@@ -7,7 +7,6 @@ import os
 import posixpath
 import re
 
-NOWHERE = "/dev/null"  #: no path below this one exists on an executor
 
 
 def with_slashes(path: str) -> str:

@@ -1,6 +1,5 @@
 """Sends `working_dir`, `inputs` and `stdin` of a group, and makes its paths refer to the copies of its tasks."""
 
-import hashlib
 import importlib.util
 import marshal
 import os
@@ -20,8 +19,8 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.model import Call, Command, Files, Framework, GroupSpec, Python, Work
-from tiflow.spec.paths import NOWHERE, is_of_executors, with_slashes
+from tiflow.spec.model import Call, Command, Files, GroupSpec, Python, Work
+from tiflow.spec.paths import is_of_executors, with_slashes
 from tiflow.spec.validate import check_files
 
 COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile
@@ -51,9 +50,6 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         packer.finish()
     except OSError as error:
         raise InvalidArgument(f"{error.filename}: cannot be sent to the tasks: {error.strerror or error}") from None
-    if isinstance(work, Framework):  # an update replaces the workers if their path differs
-        digest = hashlib.sha256(repr(packer.attachments).encode())
-        work = replace(work, path=(*work.path, f"{NOWHERE}/{digest.hexdigest()[:16]}"))
     files = replace(files, has_src=_has_src({source.name for source in code}))
     return replace(
         group,

@@ -218,6 +218,7 @@ class Members:
                 attempt=assignment.attempt,
                 config=bytes(member.run.items[0]) if member.run.items else work.config,
                 path=work.path,
+                files=tuple(one.blob.sha256 for one in assignment.spec.attachments),
                 retry=assignment.spec.retry,
             ),
             group=assignment.group,
