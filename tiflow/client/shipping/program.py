@@ -1,0 +1,138 @@
+"""The program of this process: what identifies the version of its code, where it imports from, and its modules.
+
+Executors reuse worker processes for all jobs with the same `Program`. Its id is random, so a script that runs again
+is another program. The id also changes in a forked child, and when one of the user's modules is reloaded.
+"""
+
+import os
+import site
+import sys
+import sysconfig
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
+from weakref import WeakKeyDictionary
+
+import tiflow.python
+from tiflow.base import terminal
+from tiflow.base.systems import after_fork
+from tiflow.client.shipping.blobs import Blobs
+from tiflow.client.shipping.uploads import Upload
+from tiflow.errors import InvalidArgument
+from tiflow.python import code, versions
+from tiflow.spec.model import Attachment, Blob, Program
+
+CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
+UPLOADS_KEPT = 32
+SOURCES_BYTES_MAX = 32 << 20
+
+_specs: dict[str, object] = {}  #: of the user's modules, by name; a reload replaces the spec of a module
+_sources: code.Sources = {}  #: as they were first sent, because a later edit does not change what this process runs
+#: by project and code; least recently used first
+_uploaded: WeakKeyDictionary[Blobs, dict[tuple[str, bytes], tuple[Blob, Upload]]] = WeakKeyDictionary()
+_lock = threading.Lock()
+
+
+def current(path: tuple[str, ...]) -> Program:
+    """Return the program of this process. `path`: the directories with the user's modules."""
+    for name, spec in _specs.copy().items():
+        if getattr(sys.modules.get(name), "__spec__", None) is not spec:
+            _specs.pop(name, None)
+            _sources.pop(name, None)
+            renew()
+    _watch(path, len(sys.modules))
+    return _program()
+
+
+def renew() -> None:
+    """Make this process another program, whose calls start from clean worker processes."""
+    for cached in (_program, _watch, _pack):
+        cached.cache_clear()
+
+
+@cache
+def _program() -> Program:
+    roots = _installation_roots()
+    installed = [one for one in map(os.path.abspath, sys.path) if one in roots and one.endswith("-packages")]
+    on_executors = tuple(one for one in installed if one.startswith("/"))  # without the directories of Windows
+    return Program(os.urandom(16).hex(), on_executors, versions.PYTHON)
+
+
+@lru_cache(maxsize=16)
+def _watch(path: tuple[str, ...], _module_count: int) -> None:
+    for name, (_, spec) in code.own_modules(path).items():
+        _specs.setdefault(name, spec)
+
+
+def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
+    """Return the directories from which this process imports, followed by `more`.
+
+    The directories of Python and of installed packages are left out. They would hide the executor's own packages,
+    which may belong to another version of Python.
+    """
+    inside_roots = tuple(root + os.sep for root in _installation_roots())
+    found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
+    return tuple(dict.fromkeys(entry for entry in found if not (entry + os.sep).startswith(inside_roots)))
+
+
+def _installation_roots() -> set[str]:
+    roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
+    roots += [*site.getsitepackages(), site.getusersitepackages()]
+    roots.append(f"{tiflow.python.__path__[0]}/../exec")  # it is on the path of tasks with `packages`
+    return set(map(os.path.abspath, roots))
+
+
+def packed_modules(path: tuple[str, ...]) -> bytes:
+    """Return the modules that this process has imported from `path`, for `code.encode`. Call `current` first.
+    Raises InvalidArgument."""
+    return _pack(path, len(sys.modules))
+
+
+@lru_cache(maxsize=16)
+def _pack(path: tuple[str, ...], _module_count: int) -> bytes:
+    found = {}
+    for name, (file, spec) in code.own_modules(path).items():
+        with suppress(OSError):  # it was deleted; only a job that imports it fails
+            found[name] = _sources.get(name) or (file, code.source_of(file, spec))
+    _sources.update(found)
+    size_bytes = sum(len(source) for _, source in found.values())
+    if size_bytes > SOURCES_BYTES_MAX:
+        raise InvalidArgument(
+            f"the modules of this program have {terminal.size(size_bytes)}, and a job can have "
+            f"{terminal.size(SOURCES_BYTES_MAX)} of them; set working_dir or packages instead"
+        )
+    return code.pack(found)
+
+
+def stored(data: bytes, upload: Upload) -> tuple[bytes | Blob, tuple[Attachment, ...]]:
+    """Return encoded code as `Python.code`, and the attachments that it needs. Raises the errors of `upload`."""
+    if len(data) <= CODE_INLINE_BYTES_MAX:
+        return data, ()
+    blob = upload.add(data) if upload.dry_run else _kept_blob(data, upload)
+    return blob, (Attachment(blob),)
+
+
+def _kept_blob(data: bytes, upload: Upload) -> Blob:
+    """The client keeps its newest code in the cluster, so that further jobs need no upload."""
+    with _lock:
+        kept = _uploaded.setdefault(upload.blobs, {})
+        known = kept.pop((upload.project, data), None)
+        if known is None or any(map(upload.blobs.confirm, known[1].leases)):
+            own = upload.another()
+            known = own.add(data, name="the code of the job"), own
+            own.flush()
+        kept[upload.project, data] = known
+        if len(kept) > UPLOADS_KEPT:
+            del kept[next(iter(kept))]
+    upload.used.append(known[1])
+    return known[0]
+
+
+def _reset_in_child() -> None:
+    global _lock
+    _lock = threading.Lock()  # another thread of the parent may have held it
+    _program.cache_clear()
+
+
+after_fork(_reset_in_child)

@@ -1,0 +1,105 @@
+"""The user's modules in a worker process: where they are imported from, and whether they are still the right ones.
+
+A job may bring the sources of modules (`tiflow.python.code`). All other modules come from the files of this machine.
+A process never unloads a module of the user. If a task needs another version of one, a new process runs the task.
+"""
+
+import os
+import sys
+from contextlib import suppress
+from itertools import takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+from tiflow.python import code, versions
+from tiflow.spec.model import Program
+
+
+class _Imported(NamedTuple):
+    file: str
+    source: bytes
+    #: state of the file when it had `source` or did not exist; None: it had another content
+    file_state: tuple[int, ...] | None
+
+
+class Modules:
+    """Puts the directories of a program on sys.path. All tasks of a worker process have the same directories."""
+
+    def __init__(self, path: tuple[str, ...], program: Program, *, has_packages: bool) -> None:
+        self._directories = list(map(os.path.abspath, path))  # relative ones are in the copy of `working_dir`
+        self._imported: dict[str, _Imported] = {}
+        self._module_count = 0
+        own = list(takewhile(lambda part: part not in sys.path, self._directories))
+        if has_packages:
+            sys.path[1:1] = self._directories  # behind `env_entry.STUB`
+        else:
+            sys.path[:0] = self._directories
+            if program.python == versions.PYTHON:
+                sys.path += [part for part in program.installed if part not in sys.path]
+        for name in shadowed(own):
+            del sys.modules[name]
+        self._preloaded = set(sys.modules)
+        self._finder = code.Finder(self._directories)
+        sys.meta_path.insert(0, self._finder)
+
+    def use(self, sources: code.Sources) -> None:
+        """Import these modules from their sources from now on, and all others from their files."""
+        self._finder.sources = sources
+        for name in self._preloaded.intersection(sources):  # the user's module may shadow a preloaded one
+            self._preloaded.remove(name)
+            sys.modules.pop(name, None)
+
+    def note_imports(self) -> None:
+        """Record the versions of new modules. Call this soon after an import, because the file may be edited."""
+        if self._module_count == len(sys.modules):
+            return
+        self._module_count = len(sys.modules)
+        for name, (file, spec) in code.own_modules(self._directories).items():
+            if name not in self._imported and name not in self._preloaded:
+                with suppress(OSError):  # the file has been removed
+                    self._imported[name] = _version_of(file, spec)
+
+    def are_current(self, sources: code.Sources) -> bool:
+        """Return whether a new process with these sources would import the same code as this one has."""
+        self.note_imports()
+        for name, imported in self._imported.items():
+            if name in sources:
+                if sources[name][1] != imported.source:
+                    return False
+            elif _state_of(imported.file) != imported.file_state:
+                return False
+        return True
+
+
+def _version_of(file: str, spec: object) -> _Imported:
+    state, source = _state_of(file), code.source_of(file, spec)
+    if state and Path(file).read_bytes() != source:
+        return _Imported(file, source, None)
+    return _Imported(file, source, state)
+
+
+def _state_of(file: str) -> tuple[int, ...]:
+    try:
+        status = os.stat(file)
+    except OSError:
+        return ()
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def shadowed(own: list[str]) -> list[str]:
+    """Return the modules that tiflow has imported and that the job's `own` directories have under the same names.
+    They are unloaded so that the job imports its own modules, as in a new interpreter."""
+    found = set()
+    for part in own:
+        with suppress(OSError):
+            found |= {entry.removesuffix(".py") for entry in os.listdir(part)}
+    packages = {name for name in found if name in sys.modules and _is_replaceable(name, own)}
+    return [name for name in list(sys.modules) if name.partition(".")[0] in packages] if packages else []
+
+
+def _is_replaceable(name: str, own: list[str]) -> bool:
+    origin = getattr(getattr(sys.modules.get(name), "__spec__", None), "origin", None)
+    if name == "tiflow" or origin in (None, "built-in", "frozen"):  # every interpreter has the last two
+        return False
+    files = [f"{part}/{name}{rest}" for part in own for rest in (".py", "/__init__.py")]
+    return origin not in files and any(map(os.path.isfile, files))
