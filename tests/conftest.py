@@ -15,6 +15,8 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
+from tiflow.client.shipping import program
+from tiflow.python import code
 
 # PyMySQL reads all public CAs for each connection, which takes 20 ms or more; no test uses a public server
 os.environ["SSL_CERT_FILE"] = os.devnull
@@ -69,6 +71,14 @@ def pytest_runtest_makereport(
             cluster.failed = True
             report.sections.append(("logs of the cluster", cluster.tails()))
     return report
+
+
+@pytest.fixture(autouse=True)
+def own_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start each test with clean worker processes. Jobs do not bring the modules of the tests, which executors can
+    read, because then their size would depend on the other tests."""
+    monkeypatch.setattr(code, "NOT_OWN", (*code.NOT_OWN, "tests"))
+    program.renew()
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ Example::
 Further arguments of `parallel_config` are `PoolOptions`.
 """
 
+import os
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from joblib.parallel import AutoBatchingMixin
 from tiflow.client.calls.pool import PoolExecutor
 from tiflow.client.connection import Cluster, current
 from tiflow.client.submission import usable_slots
+from tiflow.spec.model import THREAD_VARIABLES
 
 
 @dataclass
@@ -36,6 +38,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs the batches of each `joblib.Parallel` in a pool of the current cluster."""
 
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
     default_n_jobs = -1
 
     def __init__(
@@ -56,8 +59,17 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
         self.parallel, count = parallel, self.effective_n_jobs(n_jobs)
-        self._runs[parallel] = _Run(current(), {"max_workers": count, **self._options})
+        self._runs[parallel] = _Run(current(), {"max_workers": count, **self._options, "env": self._variables()})
         return count
+
+    def _variables(self) -> dict[str, str]:
+        """Limit the threads of native libraries as joblib's own backend does, because each slot stands for a core."""
+        threads = {}
+        if self.inner_max_num_threads is not None:
+            threads = dict.fromkeys(THREAD_VARIABLES, str(self.inner_max_num_threads))
+        elif not self._options.get("cpu"):
+            threads = {name: os.environ.get(name, "1") for name in THREAD_VARIABLES}
+        return threads | dict(self._options.get("env") or {})
 
     def submit(self, func: Callable[[], Any], callback: Any) -> Future[Any]:
         run = self._runs[callback.parallel]

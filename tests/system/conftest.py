@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import cache
 from typing import Any
 
 import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
-from tiflow.client.workflows import submission
 
 
 @pytest.fixture(scope="module")
@@ -40,9 +38,3 @@ def own_server() -> Iterator[Server]:
         yield server
     finally:
         server.remove()
-
-
-@pytest.fixture
-def small_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Send no modules with durable jobs. Otherwise the size of their code depends on the other tests."""
-    monkeypatch.setattr(submission, "_own_modules", cache(lambda *_: b""))

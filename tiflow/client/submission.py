@@ -3,9 +3,7 @@
 import logging
 import multiprocessing.process
 import os
-import site
 import sys
-import sysconfig
 from collections.abc import Callable, Iterable, Sequence, Sized
 from itertools import islice, starmap
 from pathlib import Path
@@ -14,11 +12,12 @@ from typing import Any
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
+from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
-from tiflow.python import calls, last_resort, pickler, running, versions
+from tiflow.python import calls, code, pickler, running, versions
 from tiflow.python.encoding import Pickled, encode_plain
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
@@ -89,9 +88,8 @@ def python_work(
     packer, attachments = Packer(upload, ITEM_BYTES_MAX), Attachments()
     name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
     by_value = pickled is not None
-    work = Python(
-        name, tuple(own_path if path is None else path), attachments.encode(pickled.pickled if pickled else b"")
-    )
+    path = tuple(own_path if path is None else path)
+    work = Python(name, path, attachments.encode(pickled.pickled if pickled else b""), program=program.current(path))
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:
@@ -142,10 +140,10 @@ def _pickle_item(item: object, index: int, function: calls.PickledFunction | Non
 
 def _reference(
     function: str | Callable[..., Any], packer: Packer, *, may_change: bool
-) -> tuple[str, calls.PickledFunction | None, list[str]]:
+) -> tuple[str, calls.PickledFunction | None, tuple[str, ...]]:
     """Return (name, pickle, import directories) of a function. There is no pickle if the function can be imported."""
     if isinstance(function, str):
-        return function, None, [os.getcwd()]
+        return function, None, program.import_path([current_directory()])
     name = getattr(function, "__qualname__", type(function).__qualname__)
     module_name = getattr(function, "__module__", None) or type(function).__module__
     if not calls.has_name(function):
@@ -156,8 +154,8 @@ def _reference(
         except Exception as error:  # as above
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
         pickled.warn_of_copies()
-        return f"{module_name}:{name}", pickled, import_path()
-    return f"{module_name}:{name}", None, import_path(_root_of(module_name))
+        return f"{module_name}:{name}", pickled, program.import_path()
+    return f"{module_name}:{name}", None, program.import_path(_root_of(module_name))
 
 
 def _root_of(module_name: str) -> list[str]:
@@ -169,21 +167,14 @@ def _root_of(module_name: str) -> list[str]:
     return [str(Path(file).absolute().parents[depth])]
 
 
-def import_path(more: Sequence[str] = ()) -> list[str]:
-    """Return the directories from which this process imports, followed by `more`.
-
-    Those of Python are left out, and those of installed packages are a last resort: they would hide the executor's
-    own, which may belong to another version of Python.
-    """
-    roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
-    installed = {os.path.abspath(root) for root in (*roots, *site.getsitepackages(), site.getusersitepackages())}
-    found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
-    installed.add(f"{os.path.dirname(os.path.dirname(__file__))}/exec")  # on the path of tasks with `env`
-    own = [
-        entry for entry in found if not any(entry == root or entry.startswith(root + os.sep) for root in installed)
-    ]
-    packages = [entry for entry in found if entry in installed and entry.endswith("-packages")]
-    return list(dict.fromkeys(own + last_resort.entries(packages)))
+def with_modules(work: Python, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
+    """Add the user's modules to the work of a job, so that later edits of their files do not affect the job. Also
+    return the attachments that this needs. Raises InvalidArgument, and the errors of `upload`."""
+    modules = program.packed_modules(work.path)
+    if not modules:
+        return work, ()
+    stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
+    return replace(work, code=stored), attachments
 
 
 def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...]) -> int:

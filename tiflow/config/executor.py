@@ -44,7 +44,7 @@ from tiflow.spec.validate import check_resources
 #: environment variables that tasks inherit from the executor: names or glob patterns
 PASS_ENV = (
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_*", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PYTHON*",
-    "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS", "*_NUM_THREADS",
+    "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS",
 )  # fmt: skip
 SANDBOX_LEVELS = ("off", "basic", "user", "strict")
 TASK_UIDS, TASK_UIDS_MIN = "70000-99999", 2_000

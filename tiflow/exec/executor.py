@@ -43,13 +43,12 @@ from tiflow.rpc.options import SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
 from tiflow.rpc.to_peers import Channels, Masters
-from tiflow.spec.model import AMOUNT_MAX
 from tiflow.security import expiry
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import EXECUTOR
 from tiflow.security.signed import KEY_BYTES
 from tiflow.security.tls import Credentials, Tls, add_port
-from tiflow.spec.model import BLOCKED_MAX
+from tiflow.spec.model import AMOUNT_MAX, BLOCKED_MAX
 from tiflow.store.holder import machine
 
 if TYPE_CHECKING:  # only executors that join with a token need its libraries

@@ -77,7 +77,9 @@ def _group(master: About, name: str, spec: WorkerSpec) -> GroupSpec:
     check_group(group)
     check_size(group)
     share_defaults(group)  # so that the new fields of a later release do not change the digest
-    return replace(group, work=replace(work, config=_digest((replace(group, items=()), dict(spec.config), master.files))))
+    return replace(
+        group, work=replace(work, config=_digest((replace(group, items=()), dict(spec.config), master.files)))
+    )
 
 
 def _digest(value: Any) -> bytes:

@@ -97,7 +97,7 @@ class About(Struct, frozen=True):
     attempt: int
     config: bytes  #: msgpack
     path: tuple[str, ...] = ()  #: directories in front of sys.path; workers inherit them
-    files: tuple[str, ...] = ()  #: hashes of the files that were sent with the job; workers are replaced if they change
+    files: tuple[str, ...] = ()  #: hashes of the job's sent files; workers are replaced if they change
     retry: RetryPolicy = RetryPolicy()  #: workers inherit it, too
 
 

@@ -7,7 +7,7 @@ import linecache
 import os
 import sys
 import zlib
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import PurePath
 from types import CodeType, ModuleType
@@ -39,11 +39,12 @@ def encode(function: str, pickled: bytes, main: bytes, modules: bytes) -> bytes:
     return msgpack.encode(Code(function, pickled and zlib.compress(pickled), main, modules))
 
 
-def own_modules(directories: Sequence[str]) -> dict[str, tuple[str, object]]:
-    """Return the file and the spec of each module that this process has imported from these directories."""
-    found = {}
-    for name, module in sys.modules.copy().items():
-        package = name.partition(".")[0]
+def own_modules(directories: Sequence[str], known: Set[str] = frozenset()) -> dict[str, tuple[str, object]]:
+    """Return the file and the spec of each module that this process has imported from these directories, except
+    for the `known` ones."""
+    found, modules = {}, sys.modules.copy()
+    for name in modules.keys() - known:
+        package, module = name.partition(".")[0], modules[name]
         if package in NOT_OWN or not issubclass(type(module), ModuleType):
             continue
         namespace = object.__getattribute__(module, "__dict__")  # does not load a lazy module

@@ -129,6 +129,8 @@ class Replay:
         return self.ledger.next(kind, specs.name_of(function), data.digest(f"{arguments} {bound}"))
 
     def _check_thread(self) -> None:
+        if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
+            self._process.leave()
         if threading.get_ident() != self._thread:
             raise RuntimeError(
                 "only the thread of a durable job can take steps; use `submit` to run them in parallel"

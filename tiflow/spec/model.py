@@ -119,7 +119,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     cloudpickle: str = ""  #: as in Call
     #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)
     durable: bool = False
-    #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
+    #: the user's modules and, for a workflow, `pickled` and `main` (`tiflow.python.code`); a blob is an attachment
     code: bytes | Blob = b""
     program: Program = Program()
 

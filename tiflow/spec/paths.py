@@ -8,7 +8,6 @@ import posixpath
 import re
 
 
-
 def with_slashes(path: str) -> str:
     return path.replace(os.sep, "/")
 

@@ -34,7 +34,7 @@ class Process:
         self, model: "Model", calls: StepCalls, placement: Placement, job_key: str, index: int, spec: GroupSpec
     ) -> None:
         self.model, self.placement, self.index, self.uid = model, placement, index, placement.uid
-        self.stopped, self.unwinds = False, True
+        self.stopped, self.unwinds, self.is_leaving = False, True, False
         self.at = "start"  #: the boundary at which it is paused
         self.end: TaskEvent | None = None
         self.is_waiting = self.has_strayed = self.was_refused = False

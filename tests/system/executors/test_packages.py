@@ -19,9 +19,9 @@ from uv import find_uv_bin
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tiflow.client.shipping import program
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
 from tiflow.exec.prepare.envs.index_proxy import Relay
-from tiflow.python import last_resort
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 
@@ -337,7 +337,7 @@ def test_the_least_recently_used_environments_are_removed_unless_a_worker_uses_t
         assert newest.exists()
 
 
-def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, wheels: Path):
+def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, wheels: Path, monkeypatch):
     client, venv = cluster.client(), wheels / "venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
     for name in ("mine", "click"):
@@ -350,11 +350,13 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     assert "cannot run its bin/python" in client.run_command(["true"], env="/none").wait(timeout_s=60).error
     assert 'write a list: ["shop"]' in client.run_command(["true"], env="shop").wait(timeout_s=60).error
 
-    path = last_resort.entries([f"{venv}/{SITE}"])
-    assert file_of("mine", path=path) == f"{venv}/{SITE}/mine.py"
-    assert not file_of("click", path=path).startswith(str(venv))
+    monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
+    monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])
+    program.renew()
+    assert file_of("mine") == f"{venv}/{SITE}/mine.py"
+    assert not file_of("click").startswith(str(venv))
     with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
-        next(client.run_python("mine:f", [1], path=path, env=["shop"]).results())
+        next(client.run_python("mine:f", [1], env=["shop"]).results())
 
 
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):

@@ -4,14 +4,10 @@ import shutil
 import subprocess
 from collections.abc import Callable
 
-import pytest
-
 import tiflow
 from tests.support import stores
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.test_blob_faults import CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
-
-pytestmark = pytest.mark.usefixtures("small_code")
 
 NewCluster = Callable[..., Cluster]
 

@@ -15,8 +15,6 @@ from tests.support.volumes import MIB, PowerCut, small_disks
 from tests.support.work import single
 from tiflow.errors import NotFound
 
-pytestmark = pytest.mark.usefixtures("small_code")
-
 NewCluster = Callable[..., Cluster]
 LONG_S = 60 * SLOWDOWN
 WORK = Path(single.__file__).parent

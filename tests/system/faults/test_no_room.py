@@ -17,7 +17,6 @@ from tiflow.client.workflows.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
 
-pytestmark = pytest.mark.usefixtures("small_code")
 NewCluster = Callable[..., Cluster]
 
 

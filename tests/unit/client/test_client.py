@@ -28,7 +28,7 @@ from tiflow.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from tiflow.python import calls, last_resort, running, versions
+from tiflow.python import calls, running, versions
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
@@ -229,7 +229,7 @@ def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
     python = master.specs[client.run_python(function, ["a"]).id].groups[0].work
 
     assert (python.function.endswith(name), python.pickled) == (True, b"")
-    assert last_resort.split(python.path) == ([str(tmp_path)], [sysconfig.get_path("purelib")])
+    assert (python.path, python.program.installed) == ((str(tmp_path),), (sysconfig.get_path("purelib"),))
 
 
 def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client, master: Any):

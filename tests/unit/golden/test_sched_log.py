@@ -124,6 +124,7 @@ from tiflow.spec.model import (
     OutputsOf,
     Packages,
     PlacementPolicy,
+    Program,
     Python,
     RetryPolicy,
     Selector,
@@ -318,8 +319,10 @@ class Recorder:
         gpu = Selector("gpu", "in", ("a100", "h100"))
         retry = RetryPolicy(3, 0.005, 1.5, 7)
         command = Command(("true",), result="stdout")
-        python = Python("m:f", pickled=b"p", main=b"m", python="3.11", cloudpickle="3")
-        call = Call((b"f",), main=b"m", initializer=b"i")
+        python = Python(
+            "m:f", pickled=b"p", main=b"m", python="3.11", cloudpickle="3", program=Program("p", ("/i",), "3.11")
+        )
+        call = Call((b"f",), main=b"m", initializer=b"i", program=Program("p"))
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
             GroupSpec(

@@ -20,11 +20,12 @@ from tiflow.client.calls.pool_future import PoolFuture
 from tiflow.client.calls.pool_job import BrokenPool, PoolJob
 from tiflow.client.display import notebook
 from tiflow.client.options import PoolOptions, checked, group_spec, job_spec, milliseconds
+from tiflow.client.shipping import program
 from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
+from tiflow.client.submission import check_imported, current_directory, usable_slots
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls, versions
 from tiflow.rpc.to_executors import ExecutorChannels
@@ -195,7 +196,7 @@ def _template(options: Mapping[str, Any], upload: Upload) -> GroupSpec:
     initializer = _initializer(options.get("initializer"), options.get("initargs", ()), Packer(upload))
     work = Call(
         functions=(),
-        path=tuple(import_path() if path is None else [absolute(entry) for entry in path]),
+        path=tuple(program.import_path() if path is None else [absolute(entry) for entry in path]),
         python=versions.PYTHON,
         cloudpickle=calls.CLOUDPICKLE,
         initializer=attachments.encode(initializer),

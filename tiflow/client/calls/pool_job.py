@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from tiflow.base.clock import SystemClock
 from tiflow.base.ids import submission_token
-from tiflow.client.calls.own_modules import OwnModules
 from tiflow.client.calls.pool_future import PoolFuture, SentGroup, set_outcome
 from tiflow.client.calls.pool_inputs import Inputs, PendingCall
 from tiflow.client.calls.pool_output import ShownOutput, name_of
@@ -27,6 +26,7 @@ from tiflow.client.calls.tally import Tally
 from tiflow.client.calls.unread import Unread
 from tiflow.client.display import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
+from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, Handle, Packed, Packer, of_outcome
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import (
@@ -53,6 +53,7 @@ from tiflow.spec.model import (
     Call,
     GroupSpec,
     JobSpec,
+    Program,
     decode_results,
 )
 from tiflow.spec.validate import check_job
@@ -110,7 +111,7 @@ class PoolJob:
         self._masters = masters
         assert isinstance(template.work, Call)
         self._template, self._work = template, template.work
-        self._own_modules = OwnModules(self._work.path, template.files.working_dir if template.files else "")
+        self._path = program.import_path()
         check_job(spec)
         with submission_token() as token:
             job = masters.call(api.SubmitJob(spec, token, SystemClock().now_ms(), own_task()))
@@ -494,11 +495,17 @@ class PoolJob:
         return replace(
             self._template,
             name=group.name,
-            work=replace(self._work, functions=tuple(functions), main=self._main, path=self._own_modules.path()),
+            work=replace(self._work, functions=tuple(functions), main=self._main, program=self._program()),
             count=len(items),
             items=items_encode(items),
             attachments=self._template.attachments + attachments.result(),
         )
+
+    def _program(self) -> Program:
+        current = program.current(self._path)
+        if self._work.initializer:  # as in a process pool, other calls must not see what it has done
+            return replace(current, id="")
+        return current
 
     def _send_cancels(self, to_cancel: list[tuple[str, int]]) -> None:
         for name, start, stop in _ranges(sorted(to_cancel)):

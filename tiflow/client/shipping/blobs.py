@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
@@ -45,6 +45,9 @@ class Blobs:
     def __init__(self, masters: MasterChannel, executors: ExecutorChannels) -> None:
         self.leases = Leases(masters)
         self.addresses = frozenset(masters.addresses)
+        #: see `program.stored`: by project and code, its blob and its upload; least recently used first
+        self.kept_code: dict[tuple[str, bytes], tuple[Blob, Any]] = {}
+        self.code_lock = threading.Lock()
         self._masters = masters
         self._default_project = ""
         self._executors = executors

@@ -8,16 +8,13 @@ import os
 import site
 import sys
 import sysconfig
-import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
-from weakref import WeakKeyDictionary
 
 import tiflow.python
 from tiflow.base import terminal
 from tiflow.base.systems import after_fork
-from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python import code, versions
@@ -29,9 +26,6 @@ SOURCES_BYTES_MAX = 32 << 20
 
 _specs: dict[str, object] = {}  #: of the user's modules, by name; a reload replaces the spec of a module
 _sources: code.Sources = {}  #: as they were first sent, because a later edit does not change what this process runs
-#: by project and code; least recently used first
-_uploaded: WeakKeyDictionary[Blobs, dict[tuple[str, bytes], tuple[Blob, Upload]]] = WeakKeyDictionary()
-_lock = threading.Lock()
 
 
 def current(path: tuple[str, ...]) -> Program:
@@ -115,8 +109,8 @@ def stored(data: bytes, upload: Upload) -> tuple[bytes | Blob, tuple[Attachment,
 
 def _kept_blob(data: bytes, upload: Upload) -> Blob:
     """The client keeps its newest code in the cluster, so that further jobs need no upload."""
-    with _lock:
-        kept = _uploaded.setdefault(upload.blobs, {})
+    kept = upload.blobs.kept_code
+    with upload.blobs.code_lock:
         known = kept.pop((upload.project, data), None)
         if known is None or any(map(upload.blobs.confirm, known[1].leases)):
             own = upload.another()
@@ -129,10 +123,4 @@ def _kept_blob(data: bytes, upload: Upload) -> Blob:
     return known[0]
 
 
-def _reset_in_child() -> None:
-    global _lock
-    _lock = threading.Lock()  # another thread of the parent may have held it
-    _program.cache_clear()
-
-
-after_fork(_reset_in_child)
+after_fork(_program.cache_clear)

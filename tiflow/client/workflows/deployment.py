@@ -49,7 +49,7 @@ def deploy(client: Client, function: object, project: str, dry_run: bool) -> Dep
         )
     upload = client._new_upload(project or client.project or DEFAULT_PROJECT, dry_run=dry_run)
     token = ids.new_uid(client._rng)
-    with ship.shipped(submission.spec_of(client, job, Arguments(), upload), upload, name) as spec:
+    with ship.shipped(submission.spec_of(client, job, Arguments(), upload, is_deployed=True), upload, name) as spec:
         if known is None:
             request: api.Request[ScheduleInfo] = api.CreateSchedule(name, spec, token=token, **settings)
         else:  # an update leaves a paused schedule paused

@@ -15,7 +15,7 @@ from tiflow.exec.guardian.protocol import (
     StartFailed,
 )
 from tiflow.exec.linux.procs import now
-from tiflow.exec.run.driver import Driver, Position
+from tiflow.exec.run.driver import Driver, Position, identity_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.main import Damaged
@@ -32,7 +32,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     def start(self, run: Run) -> list[Action]:
         self._outputs.reset(run.slot)
-        self.workers.start(run, self._variables(run))
+        self.workers.start(run, self._variables(run) | run.assignment.spec.env | identity_variables(run))
         return []
 
     def skip(self, slot: int, number: int) -> None:

@@ -1,10 +1,11 @@
 """The code of the processes that run the Python code of users. Both kinds are children of the guardian.
 
-A worker process is a fork of the guardian, and runs batches of Python tasks of one job. It receives batches over a
-socket, and writes their outcomes to memory that it shares with the agent (see `tiflow.exec.run.worker_process`).
+A worker process is a fork of the guardian, and runs batches of Python tasks of one program. It receives batches over
+a socket, and writes their outcomes to memory that it shares with the agent (see `tiflow.exec.run.worker_process`).
 
     main                       the loop of a worker process, its settings, and the layout of the shared memory
     functions, calls, pages    find or unpickle the function of a task, and its arguments
+    modules                    the import path, and whether the imported modules are still current
     streams                    keeps the output of consecutive tasks apart
     resources, task_paths      limits, usage, the working directory, and search paths
     sent_directory             restores the copy of the job's files between tasks

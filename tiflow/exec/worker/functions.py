@@ -4,25 +4,26 @@ import importlib
 import os
 import sys
 from collections.abc import Callable
-from contextlib import suppress
-from itertools import takewhile
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.exec.agent.mask import Mask
+from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import Pages
-from tiflow.python import code, hints, last_resort, packing
+from tiflow.python import code, hints, packing
 from tiflow.python.encoding import encode_plain
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Blob, Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Calls
 
+CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 DURABLE = "tiflow.replay.entry:run_task"
 
 _decode = msgpack.Decoder().decode
@@ -54,29 +55,65 @@ class Batch(Struct, array_like=True, frozen=True):
 
 
 class Functions:
-    """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single job."""
+    """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single program."""
 
     def __init__(self, process: Process | None = None) -> None:
         self._process = process
-        self._code: code.Code | None = None  #: of durable jobs; all tasks of a process have the same
-        self._submitted: tuple[int, Any] = 0, None  #: uid of the job for which that was loaded last, and its function
-        self._path: tuple[str, ...] = ()
+        self.is_reusable = True  #: False: a new process must run the remaining tasks
+        self._modules: Modules | None = None  #: created for the first task
+        self._group = 0, ""  #: job uid and name of the group for which `_modules` were checked
+        self._submitted: tuple[int, Any] = (
+            0,
+            None,
+        )  #: uid and function of the workflow that is in `__main__`
         self._blob_dir = ""
         self._pages = Pages()
         self._found: dict[str, Callable[[Any], Any]] = {}
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
+
+    def check_code(self, batch: Batch) -> None:
+        """Clear `is_reusable` if a batch needs another version of a module than this process has imported."""
+        if self._modules is None or self._group == (batch.job_uid, batch.spec.name):
+            return
+        if self._group[0] != batch.job_uid:
+            importlib.invalidate_caches()  # the job may need a file that is new
+        try:
+            sources = _code_of(batch)[1]
+        except Exception:  # noqa: BLE001  the first task of a new process reports that the code is damaged
+            self.is_reusable = False
+            return
+        self._group = batch.job_uid, batch.spec.name
+        self.is_reusable = self._modules.are_current(sources)
+        self._modules.use(sources)
+
+    def note_imports(self) -> None:
+        if self._modules is not None:
+            self._modules.note_imports()
+
+    def _set_up(self, batch: Batch, work: Python | Call) -> None:
+        """Prepare the import path, and call `setup`. If that fails, the process may be half set up, so it ends."""
+        self.is_reusable = False
+        self._modules = Modules(work.path, work.program, has_packages=batch.spec.packages is not None)
+        self._modules.use(_code_of(batch)[1])
+        self._group = batch.job_uid, batch.spec.name
+        if batch.spec.setup:
+            setup = self._find(batch.spec.setup)
+            with importing():
+                run(setup)
+        self.is_reusable = True
 
     def find(self, batch: Batch, index: int) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
         assert type(work) is Python or type(work) is Call  # isinstance takes longer than a short task
         self._blob_dir = batch.blob_dir
-        if work.path != self._path:
-            self._set_path(work.path, has_env=batch.spec.packages is not None)
+        if self._modules is None:
+            self._set_up(batch, work)
         if type(work) is Python and work.durable:
             return self._durable(batch, work, _decode(batch.items[index - batch.start]))
         if self._calls is not None:
             self._calls.begin()
+            self._submitted = 0, None
         if type(work) is Call:
             return self._pickle_loader().find(
                 work, batch.items[index - batch.start], batch.mask if batch.spec.secrets else None
@@ -93,17 +130,14 @@ class Functions:
 
     def _durable(self, batch: Batch, work: Python, item: Any) -> tuple[Callable[..., bytes], Any]:
         """The part of the client that replays jobs is called like a function of the user."""
-        if self._code is None:
-            data = work.code
-            if not isinstance(data, bytes):
-                data = packing.read_file(batch.blob_dir, data)
-            self._code = code.install(data, last_resort.split(work.path)[0])
-        if self._code.pickled and (batch.spec.name == MASTER_GROUP or self._submitted[0] != batch.job_uid):
+        sent = _code_of(batch)[0]
+        if sent.pickled and (batch.spec.name == MASTER_GROUP or self._submitted[0] != batch.job_uid):
+            self._submitted = 0, None
             self._pickle_loader().begin()  # each replay begins with the same globals of the script
-            self._submitted = batch.job_uid, self._load(work, self._code.pickled, self._code.main)
+            self._submitted = batch.job_uid, self._load(work, sent.pickled, sent.main)
         if work.pickled:
-            function = self._load(work, work.pickled, self._code.main)
-        elif self._code.pickled and work.function == self._code.function:
+            function = self._load(work, work.pickled, sent.main)
+        elif sent.pickled and work.function == sent.function:
             function = self._submitted[1]
         else:
             function = self._find(work.function)
@@ -130,20 +164,6 @@ class Functions:
             self._calls = Calls(lambda: self._blob_dir)
         return self._calls
 
-    def _set_path(self, path: tuple[str, ...], *, has_env: bool) -> None:
-        """Put the job's directories on sys.path. All tasks of a worker process have the same `path`."""
-        first, last = last_resort.split(path)
-        first = list(map(os.path.abspath, first))  # relative ones are in the copy of `working_dir`
-        own = list(takewhile(lambda part: part not in sys.path, first))
-        if has_env:
-            sys.path[1:1] = first  # behind `envs.entry.STUB`
-        else:
-            sys.path[:0] = first
-            sys.path += [part for part in last if part not in sys.path]
-        self._path = path
-        for name in _shadowed(own):
-            del sys.modules[name]
-
     def _find(self, name: str) -> Callable[[Any], Any]:
         """Import the function `module:qualified.name`. Raises CannotRun if there is none."""
         module_name, colon, qualified = name.partition(":")
@@ -167,12 +187,23 @@ class Functions:
         return function
 
 
+def _code_of(batch: Batch) -> tuple[code.Code, code.Sources]:
+    return _unpack(getattr(batch.spec.work, "code", b""), batch.blob_dir)
+
+
+@lru_cache(CODES_MAX)
+def _unpack(data: bytes | Blob, blob_dir: str) -> tuple[code.Code, code.Sources]:
+    if isinstance(data, Blob):
+        return code.unpack(packing.read_file(blob_dir, data))
+    return code.unpack(data or code.encode("", b"", b"", b""))
+
+
 def warm_up() -> None:
     """Import a module and call its function like a task, and leave no trace of that."""
     directory = os.path.dirname(__file__) + "/warm_up"
     sys.path.insert(0, directory)
     try:
-        _shadowed([directory])
+        shadowed([directory])
         _result(Functions()._find("tiflow_warm_up:echo"), _decode(b"\0"))
     finally:
         sys.path.remove(directory)
@@ -189,22 +220,3 @@ def _result(function: Callable[[Any], object], item: Any) -> bytes:
     from tiflow.exec.worker.calls import encode
 
     return encode(value)
-
-
-def _shadowed(own: list[str]) -> list[str]:
-    """Return the modules that tiflow has imported and that the job's `own` directories have under the same names.
-    They are unloaded so that the job imports its own modules, as in a new interpreter."""
-    found = set()
-    for part in own:
-        with suppress(OSError):
-            found |= {entry.removesuffix(".py") for entry in os.listdir(part)}
-    packages = {name for name in found if name in sys.modules and _is_replaceable(name, own)}
-    return [name for name in list(sys.modules) if name.partition(".")[0] in packages] if packages else []
-
-
-def _is_replaceable(name: str, own: list[str]) -> bool:
-    origin = getattr(getattr(sys.modules.get(name), "__spec__", None), "origin", None)
-    if name == "tiflow" or origin in (None, "built-in", "frozen"):  # every interpreter has the last two
-        return False
-    files = [f"{part}/{name}{rest}" for part in own for rest in (".py", "/__init__.py")]
-    return origin not in files and any(map(os.path.isfile, files))

@@ -347,6 +347,7 @@ class Worker:
                 notify_ns = boot_ns() + NOTIFY_NS
                 os.write(self._fd, b".")
         self._tasks += batch.stop - batch.start
+        self._functions.note_imports()
         words[RESIDENT] = resident_bytes()
         words[LEFTOVERS] = self._has_left_threads or not unfinished.children() <= (self._children or set())
         words[RECYCLE] = batch.spec.isolated or self._must_recycle()
@@ -456,10 +457,14 @@ class Worker:
                 exit_process()
             if self._sent is not None:
                 self._sent.keep_imports()
+            self._functions.note_imports()
+            running.keep_context()
+            if self._children is None:
+                self._children = unfinished.children()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:
-                value = function(*arguments)
+                value = running.in_new_context(function, *arguments)
             except SystemExit as error:
                 self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
                 if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
@@ -474,6 +479,8 @@ class Worker:
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self._fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
+            if self.is_leaving:
+                return self._left
             if isinstance(error, CannotRun | ResultTooLarge):
                 return End(None, 0, cut(batch.mask(str(error))), final=True)
             if isinstance(error, TryAgain):  # without a traceback, which would appear in the client's terminal

@@ -54,10 +54,11 @@ class Modules:
         if self._module_count == len(sys.modules):
             return
         self._module_count = len(sys.modules)
-        for name, (file, spec) in code.own_modules(self._directories).items():
-            if name not in self._imported and name not in self._preloaded:
-                with suppress(OSError):  # the file has been removed
-                    self._imported[name] = _version_of(file, spec)
+        for name, (file, spec) in code.own_modules(
+            self._directories, self._preloaded | self._imported.keys()
+        ).items():
+            with suppress(OSError):  # the file has been removed
+                self._imported[name] = _version_of(file, spec)
 
     def are_current(self, sources: code.Sources) -> bool:
         """Return whether a new process with these sources would import the same code as this one has."""
