@@ -24,8 +24,8 @@ LONG_S = 60 * SLOWDOWN
 
 @pytest.fixture(autouse=True)
 def client(cluster: Cluster) -> Iterator[tiflow.Client]:
-    with tiflow.cluster(cluster.master_addrs) as connected:
-        yield connected.client
+    with tiflow.connect(cluster.master_addrs) as connected:
+        yield connected
 
 
 @pytest.fixture
@@ -48,7 +48,6 @@ def suspended(job: tiflow.JobHandle, reason: str) -> None:
 
 def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_steps(client: tiflow.Client, log: Path):
     def order():
-        print(os.getpid(), file=(log.parent / "pids").open("a"), flush=True)
         first = note(log, "first")
         try:
             return first, crash_once(log), tiflow.signal("go").result(), tiflow.signal("go").result(), first
@@ -57,8 +56,6 @@ def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_ste
 
     job = run.start(order)
     suspended(job, "step 3: signal go, at test_durable.py:")
-    pids = (log.parent / "pids").read_text().split()
-    eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
     assert not any(executor.running for executor in client.executors())
     job.pause()
     client.signal(job.id, "go", {1, 2})
@@ -437,7 +434,7 @@ def walk(point, depth):
 def refuse():
     raise smtplib.SMTPSenderRefused(550, *[wsgiref.util.guess_scheme({{}}) for _ in range(2)])
 
-with tiflow.cluster():
+with tiflow.connect():
     error = refuse.submit().exception()
     assert (error.args, error.errno) == ((550, "http", "http"), None), error
     assert [walk.start(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2

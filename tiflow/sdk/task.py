@@ -151,7 +151,7 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
         @tiflow.task(retries=5, retry_on=ConnectionError, timeout="30s")
         def fetch(url): ...
 
-        with tiflow.cluster():
+        with tiflow.connect():
             pages = tiflow.gather(fetch.map(urls))
 
     Args:
