@@ -203,9 +203,7 @@ def test_a_task_cannot_change_a_large_file_for_others(cluster: Cluster, project:
     assert [result.value for result in job.results()] == ["2000000\n2000000\n"] * 4
 
 
-def test_a_pool_keeps_the_code_of_its_start(
-    cluster: Cluster, project: Path, monkeypatch
-):
+def test_a_pool_keeps_the_code_of_its_start(cluster: Cluster, project: Path, monkeypatch):
     text = "import os\ndef version(): return {}, os.stat(__cached__).st_mtime_ns < os.stat(__cached__).st_ctime_ns\n"
     write({"edited.py": text.format(1) + "#" * 40_000})
     monkeypatch.syspath_prepend(project)
