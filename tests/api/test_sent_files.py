@@ -203,9 +203,7 @@ def test_a_task_cannot_change_a_large_file_for_others(cluster: Cluster, project:
     assert [result.value for result in job.results()] == ["2000000\n2000000\n"] * 4
 
 
-def test_a_pool_keeps_the_code_of_its_start_and_warns_of_an_edit(
-    cluster: Cluster, project: Path, monkeypatch, caplog
-):
+def test_a_pool_keeps_the_code_of_its_start(cluster: Cluster, project: Path, monkeypatch):
     text = "import os\ndef version(): return {}, os.stat(__cached__).st_mtime_ns < os.stat(__cached__).st_ctime_ns\n"
     write({"edited.py": text.format(1) + "#" * 40_000})
     monkeypatch.syspath_prepend(project)
@@ -216,8 +214,6 @@ def test_a_pool_keeps_the_code_of_its_start_and_warns_of_an_edit(
         assert pool.submit(version).result() == (1, True)  # True: the worker has not compiled it
         write({"edited.py": text.format(2)})
         assert pool.submit(version).result() == (1, True)
-
-    assert "edited.py has changed" in caplog.text
 
 
 def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project: Path):

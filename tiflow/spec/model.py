@@ -61,6 +61,15 @@ BLOB_BYTES_MAX = 1 << 40
 ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
 REQUIREMENTS_MAX = 1_000
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
+#: the variables that set the number of threads of OpenMP, BLAS and similar libraries
+THREAD_VARIABLES = (
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+)
 
 
 class Blob(NamedTuple):
@@ -88,6 +97,16 @@ class Command(Record, frozen=True, tag="command", tag_field="work"):
     result: Annotated[str, OneOf(("", "stdout"))] = ""
 
 
+class Program(Record, frozen=True):
+    """One version of the code of a client process, or one deployed version. Its jobs share worker processes."""
+
+    #: "": no other job shares the worker processes, as for job files, whose code may change at any time
+    id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
+    #: the client's directories of installed packages, for the end of sys.path, if the worker runs the same `python`
+    installed: tuple[str, ...] = ()
+    python: str = ""  #: minor version, for example 3.11
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
@@ -103,10 +122,11 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
     #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)
     durable: bool = False
-    #: of a durable job, and instead of `main` (`tiflow.python.code`); a blob is among the attachments
+    #: the user's modules and, for a workflow, its function and `main` (`tiflow.python.code`); a blob is an attachment
     code: bytes | Blob = b""
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
     attached: bool = False  #: whether the calls belong to a client process, which reads their results as they arrive
+    program: Program = Program()
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):
@@ -354,6 +374,12 @@ class GroupSpec(Record, frozen=True):
     isolated: bool = False  #: whether each call runs in a new process
     #: tasks of the group that may run at the same time; 0 means unlimited
     concurrency: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+
+    @property
+    def threads(self) -> int:
+        """The default of THREAD_VARIABLES: the whole cores of the resource `cpu`, and at least 1. 0 without `cpu`."""
+        cpu_milli = self.resources.get("cpu", 0)
+        return cpu_milli and max(1, cpu_milli // 1_000)
 
     @property
     def has_pages(self) -> bool:
