@@ -158,7 +158,7 @@ def _check_work(group: GroupSpec, at: str) -> None:
             raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
     if group.setup and (len(group.setup) > FUNCTION_CHARS_MAX or not _is_function(group.setup)):
         raise InvalidField(f"{at}setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
-    if isinstance(work, Python | Call):
+    if isinstance(work, Python):
         check_fields(work.program, f"{at}program.")
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:

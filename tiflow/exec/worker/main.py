@@ -459,6 +459,7 @@ class Worker:
         try:
             if self._sent is not None:
                 self._sent.begin(batch, index)
+            is_calling = True
             function, arguments = self._functions.find(batch, index)
             if self._fd < 0:  # a child that an import or an initializer has forked
                 exit_process()
@@ -471,7 +472,6 @@ class Worker:
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:
-                is_calling = True
                 value = running.in_new_context(function, *arguments)
             except SystemExit as error:
                 self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
