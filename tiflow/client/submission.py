@@ -17,7 +17,7 @@ from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
-from tiflow.python import calls, code, pickler, running, versions
+from tiflow.python import calls, pickler, running, versions
 from tiflow.python.encoding import Pickled, encode_plain
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
@@ -165,16 +165,6 @@ def _root_of(module_name: str) -> list[str]:
         return []
     depth = module_name.count(".") + (Path(file).name == "__init__.py")
     return [str(Path(file).absolute().parents[depth])]
-
-
-def with_modules(work: Python, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
-    """Add the user's modules to the work of a job, so that later edits of their files do not affect the job. Also
-    return the attachments that this needs. Raises InvalidArgument, and the errors of `upload`."""
-    modules = program.packed_modules(work.path)
-    if not modules:
-        return work, ()
-    stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
-    return replace(work, code=stored), attachments
 
 
 def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...]) -> int:

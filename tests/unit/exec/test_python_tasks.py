@@ -266,9 +266,7 @@ async def test_a_new_job_imports_the_current_modules_in_its_path_before_standard
 # ---- worker processes
 
 
-async def test_a_worker_process_without_a_program_serves_one_job_and_is_reused_for_its_next_tasks(
-    start, leader, tasks
-):
+async def test_a_worker_process_without_a_program_serves_the_tasks_of_one_job(start, leader, tasks):
     await start(leader)
 
     for placement in range(1, 7):

@@ -6,8 +6,10 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from tiflow.client import submission
+from tiflow.client.shipping import program
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
 from tiflow.client.shipping.uploads import Upload
+from tiflow.python import code
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.items import paginate
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
@@ -17,7 +19,20 @@ from tiflow.spec.validate import check_group
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
     """Return the job as masters accept it. Its blobs are in the cluster after `upload.flush`. Raises TiflowError."""
-    return changed(spec, lambda one: replace(one, groups=tuple(ship(group, upload) for group in one.groups)))
+    return changed(spec, lambda one: replace(one, groups=tuple(_ship_of_job(group, upload) for group in one.groups)))
+
+
+def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
+    """A job outlives its client, so it brings the modules of this program. Later edits then do not affect it."""
+    work = group.work
+    is_own = isinstance(work, Python) and not work.code and work.program == program.current(work.path)
+    if is_own and not (group.files and group.files.working_dir):
+        assert isinstance(work, Python)
+        modules = program.packed_modules(work.path)
+        if modules:
+            stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
+            group = replace(group, work=replace(work, code=stored), attachments=group.attachments + attachments)
+    return ship(group, upload)
 
 
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
