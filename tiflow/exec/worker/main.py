@@ -190,6 +190,7 @@ class Worker:
         self._has_left_threads = False
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
+        self.is_leaving = False  #: see `running.Process`
         self._leaves = 0  #: calls of `leave` by the current task
         self._rss_before = 0  #: resident memory after the first batch, in bytes
         self._fd = fd  #: socket to the agent; -1 in children of tasks
@@ -251,10 +252,6 @@ class Worker:
                 return reply
         os._exit(0)
 
-    @property
-    def is_leaving(self) -> bool:
-        return self._leaves > 0
-
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""
         self._stoppable = False
@@ -263,6 +260,7 @@ class Worker:
                 self._streams.write_error(f"tiflow: {error}\n")
             run_us, is_failed = (boot_ns() - self._words[STARTED_NS]) // 1_000, bool(error)
             self._left = End(None, run_us, cut(error), final=is_failed, stopped=not is_failed, leaves=not is_failed)
+        self.is_leaving = True
         self._leaves += 1
         if self.stopped or self._leaves > LEAVES_MAX:
             self._exit_after_leaving()
@@ -442,7 +440,7 @@ class Worker:
         if self._leaving is not None:
             self._leaving.cancel()
             self._leaving.join()
-            self._leaving, self._leaves = None, 0
+            self._leaving, self._leaves, self.is_leaving = None, 0, False
             return self._left
         # also if the function has ignored the exception: its return value does not count
         return End(None, run_us, stopped=True) if self.stopped else end
