@@ -17,9 +17,9 @@ Example::
     def square(x):
         return x * x
 
-    with tiflow.cluster() as cluster:
+    with tiflow.connect() as client:
         print(tiflow.gather(square.map(range(10))))
-        cluster.client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
+        client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
@@ -39,7 +39,6 @@ __all__ = [
     "CallOptions",
     "Canceled",
     "Client",
-    "Cluster",
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
@@ -111,7 +110,7 @@ __all__ = [
     "Workflow",
     "__version__",
     "as_completed",
-    "cluster",
+    "connect",
     "current",
     "gather",
     "load_job",
@@ -135,7 +134,7 @@ _WITHOUT_CLIENT = {
     **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.sdk.waiting"),
     **dict.fromkeys(("Workflow", "workflow", "sleep", "signal"), "tiflow.sdk.workflow"),
     **dict.fromkeys(("CurrentStep", "current"), "tiflow.replay.perform"),
-    **dict.fromkeys(("TaskFailed", "TiflowError"), "tiflow.errors"),
+    **dict.fromkeys(("RemoteError", "TaskFailed", "TiflowError"), "tiflow.errors"),
     **dict.fromkeys(("FailedPrecondition", "InvalidArgument", "NotFound"), "tiflow.errors"),
     **dict.fromkeys(("OutcomeUnknown", "ResourceExhausted", "Unavailable"), "tiflow.errors"),
     "JobInfo": "tiflow.views.records",

@@ -226,7 +226,8 @@ class Canceled(CancelledError):
 
 
 class RemoteError(Exception):
-    """The description of an exception that a task has raised, and that cannot be loaded in this process."""
+    """A call has raised an exception whose type cannot be loaded in this process, for example because only the task
+    has its package. The message is the name of that type and its message, and the cause is the remote traceback."""
 
 
 class TaskStopped(SystemExit):

@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_duration_ms
-from tiflow.client.base import BaseClient
+from tiflow.client.connection import Connection
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
@@ -65,7 +65,7 @@ class Job(Generic[R_co]):
         print(job.wait().state)
     """
 
-    _client: BaseClient = field(compare=False, repr=False)
+    _client: Connection = field(compare=False, repr=False)
     id: str  #: job id, which begins with its project and a colon if that is not the client's current project
     uid: int  #: unique number of the job; a later job with the same id has another one
 

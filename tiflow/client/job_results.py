@@ -6,7 +6,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from tiflow.base.startup import Deferred
-from tiflow.client.base import BaseClient
+from tiflow.client.connection import Connection
 from tiflow.client.fetch import Fetcher
 from tiflow.client.job_list import LIST_MAX
 from tiflow.client.job_waiter import resolve
@@ -33,7 +33,7 @@ T = TypeVar("T")
 class JobReader:
     """One pass over the results of a job. `pickles` and `rerun_lost` are as in `Job.results`."""
 
-    def __init__(self, client: BaseClient, id: str, uid: int, *, pickles: bool = True, rerun_lost: bool = False):
+    def __init__(self, client: Connection, id: str, uid: int, *, pickles: bool = True, rerun_lost: bool = False):
         self._client, self._id, self._uid = client, id, uid
         self._fetch = Fetcher(client._masters, client._executors, id, uid, is_retry=rerun_lost)
         self._pickles = pickles
@@ -71,15 +71,8 @@ class JobReader:
 
     def _exception(self, record: Result) -> BaseException:
         job = self._job
-        if job.durable and job.state == "failed":
-            for step in self._client._masters.call(api.ListSteps(self._id, self._uid, only_end=True)).steps:
-                if step.outcome and step.outcome.error:
-                    data: Any = step.outcome.data
-                    data = data if isinstance(data, bytes) else self._client._blobs.read(job.project, data)
-                    try:
-                        calls.value_of(data)
-                    except BaseException as error:  # noqa: BLE001  a workflow may raise anything
-                        return error
+        if record.exception is not None:
+            return record.exception
         if record.state == "canceled" and job.state != "failed":
             return Canceled(f"job {self._id} was canceled")
         reason = record.error

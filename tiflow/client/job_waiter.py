@@ -38,7 +38,7 @@ class JobWaiter:
         with self._lock:
             self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
             self._added_s = time.monotonic()
-            if self._thread is None or not self._thread.is_alive():  # a forked child does not have the thread
+            if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="tiflow-jobs", daemon=True)
                 self._thread.start()
 

@@ -1,6 +1,5 @@
 """The methods of the client that read and manage existing jobs."""
 
-import random
 import threading
 import time
 from collections import deque
@@ -16,8 +15,8 @@ from msgspec.structs import replace
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import ClusterMethods
-from tiflow.client.base import BaseClient
 from tiflow.client.checkpoints import Checkpoints
+from tiflow.client.connection import Connection
 from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.fetch import Fetcher, Kept
@@ -30,7 +29,6 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Outcome
 from tiflow.python.encoding import decode_plain
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, decode_results
 from tiflow.spec.parse import master_work
@@ -53,6 +51,7 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
+    from tiflow.client.shipping.uploads import Upload
     from tiflow.python import calls, hints
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need them
@@ -66,11 +65,8 @@ MEMBERS_POLL_S = 0.5  #: longest pause of a wait that shows the progress of a lo
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 
-class JobMethods(ClusterMethods, BaseClient):
+class JobMethods(ClusterMethods, Connection):
     """A part of `Client`, which sets the attributes."""
-
-    _executors: ExecutorChannels
-    _rng: random.Random
 
     def get(self, id: str) -> JobInfo:
         """Return the state and the progress of a job, and why its tasks wait. Raises NotFound."""
@@ -597,7 +593,7 @@ class JobMethods(ClusterMethods, BaseClient):
             if step.outcome and step.outcome.error and job.state == "failed":
                 data: Any = step.outcome.data
                 data = data if isinstance(data, bytes) else self._blobs.read(job.project, data)
-                return calls.value_of(data)
+                return calls.decode(data)
         raise TaskFailed(job.error or "canceled", id, MASTER_GROUP, 0)
 
     def _read_result(self, job: JobInfo, row: Ended) -> bytes:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.base import ids
 from tiflow.client import submission
-from tiflow.client.base import BaseClient
+from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.options import (
     TaskOptions,
@@ -23,7 +23,7 @@ from tiflow.client.options import (
     outputs,
     with_follow_ups,
 )
-from tiflow.client.shipping import ship
+from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument
 from tiflow.rpc import api
@@ -37,18 +37,18 @@ from tiflow.views.records import JobInfo
 
 
 def start_call(
-    client: BaseClient,
+    client: Connection,
     function: str | Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
 ) -> Job[Any]:
     """Start a job that makes one call. The function may be a name, "module:function"."""
-    return _start_python(client, _unpacking(function), [[list(args), dict(kwargs)]], options, is_call=True)
+    return _start_python(client, function, [submission.Arguments(tuple(args), dict(kwargs))], options, is_call=True)
 
 
 def start_map(
-    client: BaseClient,
+    client: Connection,
     function: str | Callable[..., Any],
     iterables: Sequence[Iterable[Any]],
     kwargs: Mapping[str, Any],
@@ -60,22 +60,14 @@ def start_map(
             raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     if len(iterables) == 1 and not kwargs:
         return _start_python(client, function, iterables[0], options, is_call=False)
-    rows: Iterable[Any] = ([list(args), dict(kwargs)] for args in zip(*iterables, strict=True))
+    rows: Iterable[Any] = (submission.Arguments(args, dict(kwargs)) for args in zip(*iterables, strict=True))
     if all(isinstance(items, Sized) for items in iterables):
         rows = list(rows)
-    return _start_python(client, _unpacking(function), rows, options, is_call=False)
-
-
-def _unpacking(function: str | Callable[..., Any]) -> Callable[[Any], Any]:
-    def call(item: Any) -> Any:
-        found = pkgutil.resolve_name(function) if isinstance(function, str) else function
-        return found(*item[0], **item[1])
-
-    return call
+    return _start_python(client, function, rows, options, is_call=False)
 
 
 def _start_python(
-    client: BaseClient,
+    client: Connection,
     function: str | Callable[..., Any],
     items: Iterable[Any],
     options: Mapping[str, Any],
@@ -91,7 +83,7 @@ def _start_python(
 
 
 def start_command(
-    client: BaseClient,
+    client: Connection,
     argv: Sequence[str | os.PathLike[str]],
     items: Iterable[Any] | None,
     count: int | None,
@@ -131,7 +123,7 @@ def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:
 
 
 def start_spec(
-    client: BaseClient, given: object, from_job: str, options: Mapping[str, Any], *, dry_run: bool
+    client: Connection, given: object, from_job: str, options: Mapping[str, Any], *, dry_run: bool
 ) -> Job[Any] | JobInfo:
     """See `Client.start`."""
     submission.check_imported()
@@ -162,7 +154,7 @@ def _spec_of(given: object) -> JobSpec:
     )
 
 
-def _clone(client: BaseClient, from_job: str, options: Mapping[str, Any], *, dry_run: bool) -> Job[Any]:
+def _clone(client: Connection, from_job: str, options: Mapping[str, Any], *, dry_run: bool) -> Job[Any]:
     refused = [name for name, value in {**options, "dry_run": dry_run or None}.items() if value is not None]
     for name in refused:
         if name != "id":
@@ -170,13 +162,22 @@ def _clone(client: BaseClient, from_job: str, options: Mapping[str, Any], *, dry
     return submit(client, options.get("id") or "", lambda id, token, at_ms: api.CloneJob(from_job, id, token, at_ms))
 
 
-def upload_for(client: BaseClient, options: Mapping[str, Any]) -> Upload:
+def put(client: Connection, value: Any, project: str) -> refs.Handle[Any]:
+    """See `Client.put`."""
+    check_type("project", project, str)
+    upload = upload_for(client, {"project": project})
+    reference = refs.put(value, upload)
+    upload.flush()
+    return reference
+
+
+def upload_for(client: Connection, options: Mapping[str, Any]) -> Upload:
     """Return an empty upload in the project of the job that has these options."""
     project = options.get("project") or project_in(str(options.get("id", "")), client.project)
     return client._new_upload(project or DEFAULT_PROJECT)
 
 
-def ship_and_submit(client: BaseClient, spec: JobSpec, upload: Upload, from_job: str = "") -> Job[Any]:
+def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload, from_job: str = "") -> Job[Any]:
     """Send the data and the files of a job, and submit it."""
     for group in spec.groups:
         if isinstance(group.work, Python) and group.work.python and not client._has_same_python:
@@ -192,7 +193,7 @@ def ship_and_submit(client: BaseClient, spec: JobSpec, upload: Upload, from_job:
         return submit(client, spec.id, request)
 
 
-def submit(client: BaseClient, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> Job[Any]:
+def submit(client: Connection, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> Job[Any]:
     """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time."""
     while not id:
         with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
@@ -202,5 +203,5 @@ def submit(client: BaseClient, id: str, request: Callable[[str, str, int], api.R
     return Job(client, job.id, job.uid)
 
 
-def _new_id(client: BaseClient) -> str:
+def _new_id(client: Connection) -> str:
     return ids.new_id(client._rng, client._clock.now_ms())

@@ -19,9 +19,9 @@ from uv import find_uv_bin
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tiflow.client.shipping import program
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
 from tiflow.exec.prepare.envs.index_proxy import Relay
-from tiflow.python import last_resort
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 
@@ -88,11 +88,11 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
         import multiprocessing
 
         found = [version(name) for name in ("shop", "msgspec", "cloudpickle", "grpc", "pytest")]
-        code = "import msgspec as m, tiflow; tiflow.Client(); import cloudpickle as c; print(m.VERSION, c.VERSION)"
+        code = "import msgspec as m, tiflow; tiflow.connect(); import cloudpickle as c; print(m.VERSION, c.VERSION)"
         child = subprocess.check_output([sys.executable, "-Pc", code], text=True)
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             spawned = pool.apply(version, ["shop"])
-        nested = tiflow.Client().run(version, "shop")
+        nested = tiflow.connect().run(version, "shop")
         return Answer(), found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"
@@ -337,7 +337,7 @@ def test_the_least_recently_used_environments_are_removed_unless_a_worker_uses_t
         assert newest.exists()
 
 
-def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, wheels: Path):
+def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, wheels: Path, monkeypatch):
     client, venv = cluster.client(), wheels / "venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
     for name in ("mine", "click"):
@@ -350,11 +350,13 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     assert "cannot run its bin/python" in client.run_command(["true"], env="/none").wait(timeout_s=60).error
     assert 'write a list: ["shop"]' in client.run_command(["true"], env="shop").wait(timeout_s=60).error
 
-    path = last_resort.entries([f"{venv}/{SITE}"])
-    assert file_of("mine", path=path) == f"{venv}/{SITE}/mine.py"
-    assert not file_of("click", path=path).startswith(str(venv))
+    monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
+    monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])
+    program.renew()
+    assert file_of("mine") == f"{venv}/{SITE}/mine.py"
+    assert not file_of("click").startswith(str(venv))
     with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
-        next(client.run_python("mine:f", [1], path=path, env=["shop"]).results())
+        next(client.run_python("mine:f", [1], env=["shop"]).results())
 
 
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):

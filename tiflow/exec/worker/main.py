@@ -1,4 +1,4 @@
-"""A worker process: it is forked from the guardian and runs batches of `python` tasks of one job.
+"""A worker process: it is forked from the guardian and runs batches of `python` tasks of one program.
 
 Batches arrive over a socket. The outcomes of tasks are written to memory that is shared with the agent, so that none
 is lost when a task crashes the process. A byte on the socket notifies the agent. Durable jobs also send their
@@ -7,6 +7,7 @@ requests to the leader through the socket, and read the replies.
 
 import faulthandler
 import importlib
+import logging
 import mmap
 import os
 import select
@@ -31,14 +32,17 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_limits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import hints, running
+from tiflow.python import running
 from tiflow.python.exiting import exit_code, exit_process
-from tiflow.spec.failures import CannotRun, TryAgain, cut, describe_with, traceback_of
+from tiflow.python.raised import CallFailed, Raised, user_traceback
+from tiflow.spec.failures import CannotRun, cut, is_retried, traceback_of
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
+    DURABLE_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
+    MASTER_GROUP,
     RESULT_INLINE_BYTES_MAX,
-    Call,
+    TRACEBACK_CHARS_MAX,
     GroupSpec,
     Limits,
     Python,
@@ -48,7 +52,12 @@ from tiflow.spec.model import (
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
-END_BYTES_MAX = 4 * ERROR_CHARS_MAX + 64  #: maximum size of an encoded End
+END_BYTES_MAX = 4 * (ERROR_CHARS_MAX + TRACEBACK_CHARS_MAX) + DURABLE_INLINE_BYTES_MAX + 128  #: of an encoded End
+#: A process sends this much of the exceptions of a group to the log, which survives its executor. Further ones are
+#: kept like results of a batch, so that a million failures do not fill the memory of the masters.
+LOGGED_EXCEPTIONS_BYTES = 8 << 20
+UNWIND_S_MAX = 2.0  #: time for the `finally` blocks of a workflow that must wait
+LEAVES_MAX = 32  #: how often a workflow may catch `Leaving` and try another step before its process exits
 
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
@@ -62,6 +71,8 @@ PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvag
 START = 8  #: first task of the batch; set like PLACEMENT
 #: 9 to 11 are in streams.py
 NO_ROOM = 12  #: number of the last batch whose durable result has had to wait for room
+RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
+LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 WORDS = 16
 ENDS_AT = WORDS * 8
 
@@ -138,6 +149,7 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     worker = Worker(fd, memory, settings)
+    _log_at_info()
     worker.preload()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
@@ -146,6 +158,15 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     while not worker.stopped and (body := worker.receive()):
         worker.run(_decode_batch(body))
     exit_process(join_threads=not worker.stopped)
+
+
+def _log_at_info() -> None:
+    """Let records from INFO on reach stderr. The root logger gets no handler, so `logging.basicConfig` still works,
+    and any handler or level that the user configures takes precedence."""
+    logging.root.setLevel(logging.INFO)
+    assert logging.lastResort is not None
+    logging.lastResort.setLevel(logging.INFO)
+    logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
 
 
 def warm_up() -> None:
@@ -170,6 +191,14 @@ class Worker:
         self._sent: SentDirectory | None = None  #: the same, if the job has sent files
         self._meter = Meter()
         self._tasks = 0
+        self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
+        self._variables: dict[str, str] = {}  #: of the last batch
+        self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
+        self._has_left_threads = False
+        self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
+        self._left = End(None, 0)  #: the End of a task that is leaving
+        self.is_leaving = False  #: see `running.Process`
+        self._leaves = 0  #: calls of `leave` by the current task
         self._rss_before = 0  #: resident memory after the first batch, in bytes
         self._fd = fd  #: socket to the agent; -1 in children of tasks
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
@@ -218,6 +247,8 @@ class Worker:
         """See `running.Process`."""
         if self._fd < 0:
             raise RuntimeError("a child process of a durable job cannot take steps")
+        if self.is_leaving:
+            self.leave()
         self._streams.flush()  # the process may not get any further
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
         with suppress(ConnectionError):  # the agent has died; the function must not handle that
@@ -226,18 +257,30 @@ class Worker:
             reply = self.receive()
             if reply:
                 return reply
-        return self.leave()
+        os._exit(0)
 
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""
         self._stoppable = False
-        try:
+        if not self.is_leaving:
             if error:
                 self._streams.write_error(f"tiflow: {error}\n")
+            run_us, is_failed = (boot_ns() - self._words[STARTED_NS]) // 1_000, bool(error)
+            self._left = End(None, run_us, cut(error), final=is_failed, stopped=not is_failed, leaves=not is_failed)
+        self.is_leaving = True
+        self._leaves += 1
+        if self.stopped or self._leaves > LEAVES_MAX:
+            self._exit_after_leaving()
+        if self._leaving is None:
+            self._leaving = threading.Timer(UNWIND_S_MAX, self._exit_after_leaving)
+            self._leaving.daemon = True
+            self._leaving.start()
+        raise running.Leaving
+
+    def _exit_after_leaving(self) -> Never:
+        try:
             self._streams.flush()
-            words, run_us = self._words, (boot_ns() - self._words[STARTED_NS]) // 1_000
-            is_failed = bool(error)
-            end = _encode(End(None, run_us, cut(error), is_failed, not is_failed, *self._meter.read(), not is_failed))
+            words, end = self._words, _encode(self._left)
             count, size = divmod(words[FILLED], 1 << 32)
             self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
             words[FILLED] = count + 1 << 32 | size + len(end)
@@ -259,13 +302,15 @@ class Worker:
         words, memory, streams = self._words, self._memory, self._streams
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
-        is_pool = type(batch.spec.work) is Call
+        if batch.spec.isolated:
+            last = batch.start
+        self._functions.check_code(batch)
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         notify_ns = boot_ns() + NOTIFY_NS
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
-        for count, index in enumerate(range(batch.start, batch.stop), 1):
-            if self._sent is not None and not self._sent.is_reusable():
+        for count, index in enumerate(range(batch.start, last + 1), 1):
+            if not self._is_reusable():
                 break  # a new process runs the rest
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
@@ -281,7 +326,7 @@ class Worker:
             notify = index != last and boot_ns() >= notify_ns
             try:
                 search = has_files or notify or index == last or count == 1
-                self._files.flush(search=search, may_have_raised=is_pool or result.result is None)
+                self._files.flush(search=search, may_have_raised=result.result is None)
             except OSError as error:
                 result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
             if has_files:
@@ -306,21 +351,25 @@ class Worker:
                 notify_ns = boot_ns() + NOTIFY_NS
                 os.write(self._fd, b".")
         self._tasks += batch.stop - batch.start
-        words[RECYCLE] = self._must_recycle()
+        self._functions.note_imports()
+        words[RESIDENT] = resident_bytes()
+        words[LEFTOVERS] = self._has_left_threads or not unfinished.children() <= (self._children or set())
+        words[RECYCLE] = batch.spec.isolated or self._must_recycle()
         words[DONE] = batch.number
         os.write(self._fd, b".")
 
+    def _is_reusable(self) -> bool:
+        return self._functions.is_reusable and (self._sent is None or self._sent.is_reusable())
+
     def _must_recycle(self) -> bool:
-        if 0 < self._settings.tasks_max <= self._tasks or (self._sent is not None and not self._sent.is_reusable()):
+        if 0 < self._settings.tasks_max <= self._tasks or not self._is_reusable():
             return True
-        if not self._settings.growth_bytes_max:
-            return False
-        rss = resident_bytes()
+        rss = self._words[RESIDENT]
         self._rss_before = self._rss_before or rss
-        return rss - self._rss_before > self._settings.growth_bytes_max
+        return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
-        self._number, running.group, running.failures = batch.number, batch.spec, batch.failures
+        self._number, running.group = batch.number, batch.spec
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
@@ -339,7 +388,10 @@ class Worker:
                 env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
             self._files.watch()
         self._meter.begin()
-        for name, value in (batch.variables | self._paths if self._paths else batch.variables).items():
+        before, self._variables = self._variables, batch.variables | self._paths
+        for name in before.keys() - self._variables.keys():  # those of another job, such as TIFLOW_EVENT
+            os.environ.pop(name, None)
+        for name, value in self._variables.items():
             _set_variable(name.encode(), value.encode())
         return self._work_dir
 
@@ -347,18 +399,18 @@ class Worker:
         """Store the output files of a task."""
         kept = layout.new_files(self._settings.box, index, batch.attempt)
         start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
-        is_pool = type(batch.spec.work) is Call
+        is_pool = batch.spec.is_attached
         try:
             for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared, is_pool):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
-            return self._fail(end, f"the executor cannot store the files of this task: {error}")
+            return self._fail(end, f"the executor cannot store the files of this task: {error}", is_fault=True)
         return end
 
-    def _fail(self, end: End, text: str) -> End:
+    def _fail(self, end: End, text: str, *, is_fault: bool = False) -> End:
         """Log an error after the function has ended. It fails a task that has succeeded so far."""
         self._streams.write_error(f"tiflow: {text}\n")
-        return end if end.error or end.stopped else End(None, end.run_us, cut(text))
+        return end if end.error or end.stopped else End(None, end.run_us, cut(text), is_fault=is_fault)
 
     def _on_sigterm(self, signum: int, frame: object) -> None:
         if os.getpid() != self._pid:  # a child process of the task: use the default action
@@ -380,7 +432,7 @@ class Worker:
         return end
 
     def _run_stoppable_task(self, batch: Batch, index: int) -> End:
-        run_us = 0
+        run_us, trace = 0, ""
         try:
             self._stoppable = True
             if self._words[STOP] >= batch.number:  # SIGTERM arrived just before
@@ -388,31 +440,43 @@ class Worker:
                 raise TaskStopped
             end = self._run_task(batch, index)
             self._stoppable = False
-            run_us = end.run_us
+            run_us, trace = end.run_us, end.trace
         except TaskStopped:  # raised outside of the task's function; inside, `_run_task` catches it
             self._stoppable = False
+        if self._leaving is not None:
+            self._leaving.cancel()
+            self._leaving.join()
+            self._leaving, self._leaves, self.is_leaving = None, 0, False
+            return self._left
         # also if the function has ignored the exception: its return value does not count
-        return End(None, run_us, stopped=True) if self.stopped else end
+        return End(None, run_us, stopped=True, trace=trace) if self.stopped else end
 
     def _run_task(self, batch: Batch, index: int) -> End:
         started_ns = time.monotonic_ns()
+        is_calling = False  # whether an exception comes from the user's code
         try:
             if self._sent is not None:
                 self._sent.begin(batch, index)
+            is_calling = True
             function, arguments = self._functions.find(batch, index)
             if self._fd < 0:  # a child that an import or an initializer has forked
                 exit_process()
             if self._sent is not None:
                 self._sent.keep_imports()
+            self._functions.note_imports()
+            running.keep_context()
+            if self._children is None:
+                self._children = unfinished.children()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:
-                value = function(*arguments)
+                value = running.in_new_context(function, *arguments)
             except SystemExit as error:
                 self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
                 if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
                     raise
                 value = _NONE
+            is_calling = False
             if len(unfinished.threads) > 1 and unfinished.threads != older:
                 self._join_threads(batch, older.values())
             result: Result = value
@@ -422,15 +486,40 @@ class Worker:
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             if self._fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
+            if self.is_leaving:
+                return self._left
             if isinstance(error, CannotRun | ResultTooLarge):
                 return End(None, 0, cut(batch.mask(str(error))), final=True)
-            if isinstance(error, TryAgain):  # without a traceback, which would appear in the client's terminal
-                return End(None, (time.monotonic_ns() - started_ns) // 1_000, cut(batch.mask(str(error))))
-            remedy = hints.add_note(error)
-            if not (self.stopped and type(batch.spec.work) is Call):  # it would appear in the client's terminal
-                self._streams.write_error(traceback_of(error))
             run_us = (time.monotonic_ns() - started_ns) // 1_000
-            return End(None, run_us, cut(batch.mask(describe_with(error, remedy))))
+            if isinstance(error, OSError) and not is_calling:
+                return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
+            return self._raised(batch, index, error, run_us)
+
+    def _raised(self, batch: Batch, index: int, error: BaseException, run_us: int) -> End:
+        """Return the End of a task that has raised an exception."""
+        mask = batch.mask if batch.spec.secrets else None
+        if self.stopped:
+            return End(None, run_us, trace=user_traceback(error, mask))
+        if isinstance(error, CallFailed):
+            raised, final = error.raised, error.final
+        else:
+            raised, final = Raised.capture(error, mask), not is_retried(error, batch.spec.retry)
+        end = End(None, run_us, raised.description, final, trace=raised.trace)
+        if isinstance(error, CallFailed) and batch.spec.name != MASTER_GROUP:  # its step has the exception
+            return end
+        return replace(end, exception=self._write_exception(batch, index, raised))
+
+    def _write_exception(self, batch: Batch, index: int, raised: Raised) -> Result:
+        data, group = raised.encode(), (batch.job_uid, batch.spec.name)
+        logged_bytes = self._logged[1] if self._logged[0] == group else 0
+        if len(data) <= DURABLE_INLINE_BYTES_MAX and logged_bytes < LOGGED_EXCEPTIONS_BYTES:
+            self._logged = group, logged_bytes + len(data)
+            return data
+        try:
+            return self._result_writer.write(*group, index, batch.attempt, data)
+        except (OSError, ResultTooLarge) as problem:
+            self._streams.write_error(f"tiflow: the exception of this task is only described: {problem}\n")
+            return Raised(raised.description).encode()
 
     def _write_result(self, batch: Batch, index: int, value: bytes) -> Result:
         """A durable result waits for room, because its task must not run again. A stop of the task ends the wait."""
@@ -452,6 +541,7 @@ class Worker:
             wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
         names = unfinished.join_threads(older, wait_s)
         if names:
+            self._has_left_threads = True
             self._streams.write_error(
                 f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
                 " join them, make them daemons, or raise `grace`\n"
