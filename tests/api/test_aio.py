@@ -12,11 +12,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-
 import tiflow.aio
+from tiflow.aio.cancel import Channel, Scope
+
 from tests.api.conftest import TENANT
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tiflow.aio.cancel import Channel, Scope
 from tiflow.client.display.progress_bar import ProgressBar
 
 ONCE = tiflow.RetryPolicy(attempts=1)

@@ -18,7 +18,6 @@ from tiflow.client.admin.tokens import Tokens
 from tiflow.client.handle import JobHandle
 from tiflow.client.job import Job
 from tiflow.client.job_list import JobList, find_jobs, several
-from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
     FollowUp,

@@ -14,8 +14,8 @@ from msgspec.structs import asdict, replace
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_duration_ms
-from tiflow.client.connection import Connection
 from tiflow.client.checkpoints import Checkpoints
+from tiflow.client.connection import Connection
 from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files

@@ -51,7 +51,6 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
-    from tiflow.client.shipping.uploads import Upload
     from tiflow.python import calls, hints
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need them

@@ -1,7 +1,6 @@
 """Starts jobs: calls, maps, commands and job files. A returned job is on a majority of the masters' disks."""
 
 import os
-import pkgutil
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from pathlib import Path

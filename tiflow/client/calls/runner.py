@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
-from tiflow.client.calls.call_options import pool_options
 from tiflow.client import starting
+from tiflow.client.calls.call_options import pool_options
 from tiflow.client.connection import Connection
 from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import Arguments, Function, callable_of
