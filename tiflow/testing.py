@@ -49,7 +49,8 @@ from tiflow.framework.port import (
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.simulated_loop import JumpingLoop
 from tiflow.framework.workers import WorkerView
-from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, RetryPolicy
+from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec
+from tiflow.spec.options import JOB_TYPE, Duration, check_options, with_call_options
 
 try:
     import structlog
@@ -93,7 +94,9 @@ class Job:
         config: Mapping[str, Any] | None = None,
         *,
         executors: Sequence[str] = ("e1", "e2", "e3"),
-        retry: RetryPolicy = RetryPolicy(),  # noqa: B008  immutable
+        retries: int | None = None,
+        backoff: Duration | None = None,
+        backoff_max: Duration | None = None,
         latency_s: float = 0.001,
         faults: float = 0.0,
         rng: Random | None = None,
@@ -104,8 +107,10 @@ class Job:
             master: Class of the job master.
             config: Its configuration, as in [config] of a job file.
             executors: Names of the executors.
-            retry: When failed members are started again. By default, always. With `RetryPolicy(attempts=1)`, the
-                first error ends the job.
+            retries: How often failed members are started again. By default, always. With 0, the first error ends
+                the job.
+            backoff: Delay before the first retry.
+            backoff_max: Longest delay before a retry.
             latency_s: Duration of each call from a member to another member or to the masters.
             faults: Probability that such a call is lost, and that its response is lost. The runtime retries lost
                 calls, except those of `Member.request`.
@@ -126,7 +131,8 @@ class Job:
         self._paused = self._closing = False
         self._changed = asyncio.Condition()
         self.state = "running"
-        spec = GroupSpec(MASTER_GROUP, Framework("test"), retry=retry.with_defaults(MEMBER_RETRY))
+        given = check_options({"retries": retries, "backoff": backoff, "backoff_max": backoff_max}, JOB_TYPE)
+        spec = with_call_options(GroupSpec(MASTER_GROUP, Framework("test"), retry=MEMBER_RETRY), given, None)
         self._tasks[MASTER] = _Task(MASTER, "", spec, msgpack.encode(dict(config or {})))
 
     async def __aenter__(self) -> Self:

@@ -113,16 +113,16 @@ class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
 
 class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """The default retry policy of tasks."""
+    """When the members of long-running jobs are started again, unless their job says otherwise."""
 
     #: pause between the first failure and the second attempt
     initial_interval: Annotated[Duration, Between("0s", "1h")] = Duration("1s")
-    multiplier: float = 1.2  #: factor by which each further pause grows
+    multiplier: float = 2.0  #: factor by which each further pause grows
     #: maximum pause
-    max_interval: Annotated[Duration, Between("0s", "24h")] = Duration("5m")
-    max_try_time: int = 3  #: maximum number of attempts of a task, including the first
+    max_interval: Annotated[Duration, Between("0s", "24h")] = Duration("1m")
+    max_try_time: int = 0  #: maximum number of attempts of a member, including the first; 0: unlimited
     #: an attempt that ran at least this long before it failed resets the count; 0s: never
-    reset_interval: Annotated[Duration, Between("0s", "30d")] = Duration("0s")
+    reset_interval: Annotated[Duration, Between("0s", "30d")] = Duration("1m")
 
     def policy(self) -> RetryPolicy:
         return RetryPolicy(
@@ -333,7 +333,7 @@ def _check_peers(raft: RaftSettings, advertise_addr: str, where: Where) -> None:
 def _check_backoff(backoff: BackoffConfig, where: Where) -> None:
     if not 1 <= backoff.multiplier <= 10:
         raise InvalidArgument(f"{where('job-backoff.multiplier')} = {backoff.multiplier}: must be between 1 and 10")
-    if not 1 <= backoff.max_try_time <= ATTEMPTS_MAX:
+    if not 0 <= backoff.max_try_time <= ATTEMPTS_MAX:
         raise InvalidArgument(
-            f"{where('job-backoff.max-try-time')} = {backoff.max_try_time}: must be between 1 and {ATTEMPTS_MAX}"
+            f"{where('job-backoff.max-try-time')} = {backoff.max_try_time}: must be between 0 and {ATTEMPTS_MAX}"
         )

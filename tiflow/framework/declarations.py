@@ -12,20 +12,12 @@ from tiflow.framework.port import GRACE_S_MAX, MASTER_GROUP, WORKERS_MAX, About
 from tiflow.framework.workers import WorkerSpec
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, RetryPolicy, advertised
-from tiflow.spec.parse import parse_resources, parse_selector
+from tiflow.base.arguments import check_type
+from tiflow.spec.options import WORKER, check_options, with_call_options
 from tiflow.spec.record import share_defaults
 from tiflow.spec.validate import check_group, check_size
 
 DIGEST_BYTES = 16
-_TYPES: dict[str, tuple[Any, str]] = {
-    "config": (Mapping, "a dict"),
-    "kind": (str, "a string"),
-    "selectors": (list | tuple, 'a list, for example ["zone=eu"]'),
-    "resources": (Mapping, 'a dict, for example {"gpu": 1}'),
-    "placement": (PlacementPolicy, "a tiflow.PlacementPolicy"),
-    "retry": (RetryPolicy | None, "a tiflow.RetryPolicy"),
-    "grace_s": (int | float, "a number of seconds"),
-}
 
 
 def groups_for(master: About, kinds: Collection[str], workers: Any) -> dict[str, GroupSpec]:
@@ -48,14 +40,17 @@ def groups_for(master: About, kinds: Collection[str], workers: Any) -> dict[str,
 def _check(name: object, spec: WorkerSpec, kinds: Collection[str]) -> None:
     if not isinstance(name, str) or name == MASTER_GROUP:
         raise ValueError(f'its name must be a string other than "{MASTER_GROUP}"')
-    for field, (wanted, words) in _TYPES.items():
-        if not isinstance(value := getattr(spec, field), wanted):
-            raise ValueError(f"{field} = {value!r:.80}: must be {words}")
+    if not isinstance(spec.config, Mapping):
+        raise ValueError(f"config = {spec.config!r:.80}: must be a dict")
+    check_type("kind", spec.kind, str)
     if spec.kind not in kinds:
         known = ", ".join(sorted(kinds)) or "it has none; set `worker` in the class of the job master"
         raise ValueError(f"kind = {spec.kind!r}: must be one of the kinds of the job type: {known}")
-    if not 0 <= spec.grace_s <= GRACE_S_MAX:
-        raise ValueError(f"grace_s = {spec.grace_s}: must be between 0 and {GRACE_S_MAX}")
+
+
+def options_of(spec: WorkerSpec) -> dict[str, Any]:
+    """Return the checked options of a worker. Raises InvalidArgument."""
+    return check_options({name: getattr(spec, name) for name in sorted(WORKER.options)}, WORKER)
 
 
 def _group(master: About, name: str, spec: WorkerSpec) -> GroupSpec:
@@ -64,16 +59,9 @@ def _group(master: About, name: str, spec: WorkerSpec) -> GroupSpec:
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise ValueError(f"config cannot be encoded: {error}") from None
     work = Framework(master.type, spec.kind, b"", master.path)
-    group = GroupSpec(
-        name=name,
-        work=work,
-        items=items_encode([Raw(config)]),
-        selectors=(*(parse_selector(str(text), "selectors") for text in spec.selectors), advertised(master.type)),
-        grace_ms=round(spec.grace_s * 1_000),
-        retry=(spec.retry or master.retry).with_defaults(master.retry),
-        resources=parse_resources(dict(spec.resources), "resources"),
-        placement=spec.placement,
-    )
+    group = GroupSpec(name, work, items=items_encode([Raw(config)]), retry=master.retry)
+    group = with_call_options(group, options_of(spec), None)
+    group = replace(group, selectors=(*group.selectors, advertised(master.type)))
     check_group(group)
     check_size(group)
     share_defaults(group)  # so that the new fields of a later release do not change the digest

@@ -16,7 +16,8 @@ from tiflow.framework.member import Final, JobMaster, Worker
 from tiflow.framework.port import CHECKPOINT_BYTES_MAX, GRACE_S_MAX, WORKERS_MAX, StopReason
 from tiflow.framework.workers import DEFAULT_KIND, WorkerSpec, WorkerView
 from tiflow.spec.failures import cut, describe, traceback_of
-from tiflow.spec.model import RetryPolicy
+from tiflow.framework.declarations import options_of
+from tiflow.spec.options import retry_policy
 
 if TYPE_CHECKING:
     import sqlalchemy
@@ -157,7 +158,7 @@ class Partitioned(JobMaster):
 
     async def _declare(self, count: int, spares: int) -> None:
         # a worker that is stopped may complete its step
-        spec = replace(self.worker_spec, grace_s=min((self.step_timeout_s or GRACE_S_MAX) + SAVE_S, GRACE_S_MAX))
+        spec = replace(self.worker_spec, grace=min((self.step_timeout_s or GRACE_S_MAX) + SAVE_S, GRACE_S_MAX))
         workers = {
             f"worker-{number}": replace(spec, config={"job": self.config, "number": number, "count": count})
             for number in range(count)
@@ -170,7 +171,7 @@ class Partitioned(JobMaster):
     async def _watch(self) -> int:
         """Wait until the number of workers should change, and return by how many; 0: all have succeeded."""
         workers, now = self._named("worker"), asyncio.get_running_loop().time
-        retry = (self.worker_spec.retry or RetryPolicy()).with_defaults(self._runtime.about.retry)
+        retry = retry_policy(options_of(self.worker_spec)).with_defaults(self._runtime.about.retry)
         since_s: dict[tuple[str, int], float] = {}  # by name and attempt of the workers that wait
         while True:
             with suppress(TimeoutError):

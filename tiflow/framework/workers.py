@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from tiflow.spec.model import PlacementPolicy, RetryPolicy
+from tiflow.spec.options import Duration, Failure
 
 DEFAULT_KIND = "worker"
 
@@ -15,13 +15,18 @@ class WorkerSpec(Struct, frozen=True):
 
     config: Mapping[str, Any] = {}  #: `Member.config` of the worker
     kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`; by default the class `JobMaster.worker`
-    selectors: Sequence[str] = ()  #: conditions on the labels of executors, for example "zone=eu"
-    #: its needs, like [resources] in a job file
-    resources: Mapping[str, float | str] = {}
-    #: how the workers of its kind are spread; `PlacementPolicy(max_per_executor=1)` puts each on another executor
-    placement: PlacementPolicy = PlacementPolicy()
-    retry: RetryPolicy | None = None  #: when it is started again after a failure; by default as the job file says
-    grace_s: float = 5.0  #: seconds between `on_stop` and SIGKILL
+    selectors: Sequence[str] = ()  #: this and the following fields are options, as in `tiflow.task`
+    cpu: float | str | None = None
+    memory: int | str | None = None
+    gpu: int | None = None
+    resources: Mapping[str, float | str] | None = None
+    #: how the workers of its kind are spread; ``{"max_per_executor": 1}`` puts each on another executor
+    placement: Mapping[str, str | int] | None = None
+    retries: int | None = None  #: -1 means unlimited. This and the next three fields default to the job's options
+    retry_on: Failure | Sequence[Failure] | None = None
+    backoff: Duration | None = None
+    backoff_max: Duration | None = None
+    grace: Duration | None = None  #: time between `on_stop` and SIGKILL; 5 s by default
 
 
 class WorkerView(Struct):
@@ -31,7 +36,7 @@ class WorkerView(Struct):
     kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`
     state: str = "waiting"  #: waiting, placed, running, succeeded, failed or canceled
     attempt: int = 1  #: the current or next attempt, or 0 if the worker has ended
-    #: failed attempts; reset to 1 when an attempt fails that ran for at least `RetryPolicy.backoff_reset_s`
+    #: failed attempts; reset to 1 when an attempt fails that ran for a minute (`[job-backoff]`)
     failures: int = 0
     losses: int = 0  #: attempts lost with their executor; reset to 1 when an attempt is lost that ran for a minute
     executor: str = ""  #: name of the executor of the current attempt

@@ -52,7 +52,7 @@ class Context:
         self.secrets = secrets
         self.other_masters = other_masters
         self.comparison = comparison
-        self.retry = replica.config.job_backoff.policy()  #: for tasks whose job sets no retry policy
+        self.retry = replica.config.job_backoff.policy()  #: the default for job masters
         self._leader: Leader | None = None
         self._archive: Archive | None = None
         self.stale_archive: Callable[[], Archive | None] = lambda: None

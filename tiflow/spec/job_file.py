@@ -1,86 +1,34 @@
-"""Job files: the description of a job in TOML.
+"""Job files: the description of a job in TOML. REST takes the same keys in JSON.
 
-    type = "python"                              # or "command", with argv = ["gzip", "{item}"]
-    function = "wordcount:count_words"
-    path = ["."]                                 # import directories; default: the directory of the file
-    env = ["numpy==2.*"]                         # packages; or "requirements.txt", "pyproject.toml", "uv.lock"
-    items-glob = "{python-stdlib}/*.py"          # or items = [...], items-file = "paths.txt", or count = 10
-    attempts = 3                                 # see also backoff, backoff-max, backoff-multiplier, backoff-reset
-    final-errors = ["KeyError"]                  # not retried; for commands: final-exit-codes = [2]
-    selectors = ["zone=eu"]                      # also "disk!=hdd", "zone in eu|us", "node~e[0-9]+", "gpu"
-    outputs = ["*.csv", "plots/**"]              # files of each task to keep with the job: `tiflow job files`
-    working-dir = "."                            # send this directory; each task runs in a copy of it
-    inputs = ["data/*.csv", "{item}"]            # further files to send; for commands also stdin or stdin-file
-    timeout = "1m"                               # run time limit per attempt; grace = "5s" from SIGTERM to SIGKILL
+    function = "wordcount:count_words"   # or argv = ["gzip", "{item}"], or a job type: type = "fake" with [config]
+    items-glob = "*.txt"                 # or items = [...], items-file = "paths.txt", or count = 10
+    retries = 2                          # any of `options.Options`, with dashes
+    max-failures = 5
 
-    job-timeout = "1h"                           # the job fails if it has not ended by then,
-    queue-timeout = "10m"                        # ... if none of its tasks was placed by then,
-    max-failures = 5                             # ... or as soon as this many tasks have failed after their retries
-    retries-max = 100                            # retries of all tasks together
-    priority = 60                                # 0 to 100; default: 50
-    project = "research"                         # created by `tiflow project set`; default: "default"
-    on-failure = "https://chat.example/hook"     # or a command, or a job file; also on-success
-
-    [resources]                                  # needed by each task while it runs
-    cpu = 0.5                                    # or "500m"
-    memory = "512MiB"
-    gpu = 1                                      # any resource that executors advertise
-
-    [placement]                                  # how tasks are distributed over the matching executors
-    strategy = "binpack"                         # or "spread"
-    spread-over = "zone"                         # a label
-    max-per-executor = 2                         # tasks of the group
-
-    [secrets]                                    # environment variables whose values are not in the job
-    DB_PASSWORD = "research/db"                  # stored by `tiflow secret put`; or "file:/run/secrets/db"
-
-    [limits]                                     # per attempt
-    memory = "1GiB"                              # all processes together; without cgroups: each process
-    open-files = 256
-    output = "10MiB"                             # the newest part of stdout, and of stderr, that is kept
-    nice = 10                                    # 1 to 19: yield the processor to tasks with a lower value
-
-Paths are relative to the file: items-glob, items-file, path, env, cwd, and a program in argv with a slash, for
-example "./clean.sh". Tasks start in the directory of the file if the executor has it, else in an empty directory.
-With `outputs`, even an empty list, they always start in an empty directory. With result = "stdout", the output of a
-command is its result.
-
-A job with several groups has the keys above the first empty line in [[group]] tables, with [group.resources],
-[group.placement], [group.secrets] and [group.limits]. A [placement] above them applies to groups without one. Each
-group has a name, and may wait for others: after = ["a", {group = "b", on = "always"}], and get their
-output files: inputs = [{group = "a"}]. With on-lost-result = "fail" above the groups, the job fails if a result is
-lost with its executor; the default "rerun" computes it again.
-
-Any other type is a job type of `tiflow.framework`. Its file has a [config] instead of function, argv and items. Keys
-such as attempts, selectors and resources apply to the job master. There are more job files in examples/.
-
-    type = "fake"
-
-    [config]
-    worker-count = 4
+A job with several groups has a [[group]] table for each, with a `name` and perhaps `after`. Call options above the
+groups are the defaults of all groups. Paths are relative to the file. docs/job-files.md describes all keys.
 """
 
-import difflib
 import glob
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, defstruct
+from msgspec.structs import replace
 
+from tiflow.base.arguments import check_type
 from tiflow.base.decoders import decoder
 from tiflow.base.toml import check_keys, read_toml, type_error
-from tiflow.base.values import parse_bytes, parse_duration_ms, show
+from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
-from tiflow.spec.env_option import parse_env, parse_variables
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
-    AMOUNT_MAX,
     DEFAULT_PROJECT,
     MASTER_GROUP,
     STDLIB,
@@ -90,26 +38,32 @@ from tiflow.spec.model import (
     Framework,
     GroupSpec,
     JobSpec,
-    Limits,
-    OutputsOf,
-    PlacementPolicy,
     Python,
-    RetryPolicy,
     Work,
     advertised,
+    is_automatic,
 )
+from tiflow.spec.names import project_in
 from tiflow.spec.notifications import as_job_file, is_job_file
-from tiflow.spec.parse import master_work, parse_resources, parse_selector
+from tiflow.spec.options import (
+    CALL_KINDS,
+    COMMAND,
+    FOLLOW_UPS,
+    JOB_KINDS,
+    JOB_TYPE,
+    SCHEDULE_KINDS,
+    START,
+    WORKFLOW,
+    Kind,
+    Place,
+    check_options,
+    parsed,
+    plain,
+    with_call_options,
+)
+from tiflow.spec.parse import master_work
 from tiflow.spec.paths import is_of_executors, with_slashes
 from tiflow.spec.sources import lines
-
-
-class PlacementFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """A [placement] table."""
-
-    strategy: str = "spread"
-    spread_over: str = ""
-    max_per_executor: int = 0
 
 
 class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
@@ -119,82 +73,50 @@ class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
     on: str = "success"
 
 
-class InputFile(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
-    """A table in `inputs`, which may also contain patterns."""
-
-    group: str
-    same_index: bool = False
-
-
-class LimitsFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """A [limits] table. "" and 0 mean unlimited."""
-
-    memory: str = ""
-    open_files: int = 0
-    output: str = ""
-    nice: int = 0
-
-
-class GroupFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """A [[group]] table, or the top level of a file with a single group."""
+class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The keys of a group that are not options: what it runs, and for which items."""
 
     name: str = "main"
-    type: str = ""  #: python, command or a framework type; "": derived from `function` or `argv`
     function: str = ""  #: module:name
     path: tuple[str, ...] | None = None
     argv: tuple[str, ...] = ()
-    env: dict[str, str] | tuple[str, ...] | str | None = None  #: packages; a table: variables of a command
-    env_vars: dict[str, str] = {}  #: variables of a command, if `env` has packages
-    secrets: dict[str, str] = {}
     cwd: str = ""
     result: str = ""  #: stdout: the output of a command is its result; "": no result
+    stdin: str = ""
+    stdin_file: str = ""
     items: tuple[Any, ...] | None = None
     items_glob: str | None = None  #: {python-stdlib} is replaced by the directory of the standard library
     items_file: str | None = None  #: file with one item per line; `-`: stdin
     count: int | None = None
-    attempts: int | None = None  #: None, also for the backoffs: the value of the masters' [job-backoff]
-    backoff: str | None = None
-    backoff_max: str | None = None
-    backoff_multiplier: float | None = None
-    backoff_reset: str | None = None
-    retry_on: tuple[int | str, ...] = ()
-    timeout: str = "0s"
-    grace: str = "5s"
-    selectors: tuple[str, ...] = ()
-    resources: dict[str, Any] = {}
-    placement: PlacementFile | None = None
     after: tuple[str | AfterFile, ...] | AfterFile = ()
-    limits: LimitsFile = LimitsFile()
-    outputs: tuple[str, ...] | None = None  #: patterns of files to keep; not None: each task has its own directory
-    working_dir: str = ""
-    inputs: tuple[str | InputFile, ...] = ()
-    stdin: str = ""
-    stdin_file: str = ""
 
 
-class JobFile(GroupFile, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """A job file."""
-
-    id: str = ""
-    priority: int = 50
-    labels: dict[str, str] = {}
-    project: str = DEFAULT_PROJECT
-    retries_max: int | None = None
-    max_failures: int = 0
-    job_timeout: str = "0s"
-    queue_timeout: str = "0s"
-    on_lost_result: str = "rerun"
-    #: a URL, a job file, a command, or a table with the keys of a job file and perhaps `url`
-    on_failure: str | tuple[str, ...] | dict[str, Any] | None = None
-    on_success: str | tuple[str, ...] | dict[str, Any] | None = None
-    config: dict[str, Any] = {}  #: configuration of a framework job
-    group: tuple[GroupFile, ...] = ()
+def _with_keys(name: str, base: type[Struct], kinds: Mapping[str, Kind], *more: Any) -> Any:
+    """Return a subclass of `base` with a field for each option. The OpenAPI document shows these classes."""
+    fields = [(option, kind.type | None, None) for option, kind in kinds.items()]
+    return defstruct(name, [*fields, *more], bases=(base,), module=__name__, frozen=True, kw_only=True)
 
 
-SIMPLE = ("python", "command")  #: types of groups; all others are framework types
-ANY = (0, AMOUNT_MAX)  #: bounds for parsing; the real ones are checked when the job is submitted
-_NAME = GroupFile().name
-_JOB_KEYS = {name.replace("_", "-") for name in set(JobFile.__struct_fields__) - set(GroupFile.__struct_fields__)}
+GroupFile = _with_keys("GroupFile", TasksFile, CALL_KINDS)
+JobFile = _with_keys(
+    "JobFile",
+    GroupFile,
+    JOB_KINDS,
+    ("type", str, ""),
+    ("config", dict[str, Any], {}),
+    ("group", tuple[GroupFile, ...], ()),  # type: ignore[valid-type]
+)
+_OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
+#: the options that become one field of a job, and that field
+_JOB_FIELDS = {
+    "id": "id",
+    "project": "project",
+    "priority": "priority",
+    "labels": "labels",
+    "deadline": "job_timeout_ms",
+    "expires": "queue_timeout_ms",
+    "max_failures": "max_failures",
+}
 
 
 def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
@@ -224,81 +146,184 @@ def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
 
 
 def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str = "", depth: int = 0) -> JobSpec:
-    """Convert the content of a job file, whose name in errors is `path`. With `directory` None it comes from another
-    machine: its paths must be absolute, and nothing on this machine is read. `depth`: number of jobs that it
-    follows. Raises InvalidArgument."""
-    groups_given = tree.get("group")
-    for key in ("on-failure", "on-success") if isinstance(groups_given, list) else ():
-        if any(isinstance(group, dict) and key in group for group in groups_given or ()):
-            raise InvalidArgument(f"{path}: {key}: belongs to the job; move it above the first [[group]]")
+    """Convert the content of a job file.
+
+    Args:
+        path: Name of the file in errors.
+        directory: Directory of the file. With None, the job comes from another machine: its paths must be absolute,
+            and nothing on this machine is read.
+        depth: Number of jobs that this job follows.
+
+    Raises:
+        InvalidArgument: The content is invalid.
+    """
     _check_all_keys(tree, path)
     decoder(JobFile)  # for threads
     try:
         file = msgspec.convert(tree, JobFile)
     except msgspec.ValidationError as error:
         raise type_error(error, tree, lambda key: f"{path}: {key}") from None
-    for group in (file, *file.group) if directory is None else ():
-        _check_absolute(group, path)
-    if file.type not in ("", *SIMPLE) and not file.group:
-        groups: tuple[GroupSpec, ...] = (_job_master(file, f"{path}: ", directory),)
-    elif file.config:
-        raise InvalidArgument(f"{path}: config: only framework types have one; remove it, or set their type")
+    at = f"{path}: "
+    if file.config and not file.type:
+        raise InvalidArgument(f"{at}config: only job types have one; remove it, or set type")
+    if file.type:
+        groups = [_job_master(file, tree, at, directory)]
     elif file.group:
-        alone = sorted(set(tree) - _JOB_KEYS - {"placement"})
-        if alone:
-            raise InvalidArgument(
-                f"{path}: {alone[0]}: has no effect outside of [[group]]; move it into the groups that need it"
-            )
-        groups = tuple(
-            _group(group, f"{path}: group[{at}].", directory, file.placement, file.group[:at])
-            for at, group in enumerate(file.group)
-        )
+        _refuse_keys(tree, _OWN_KEYS, at, "has no effect outside of [[group]]; move it into the groups that need it")
+        groups = []
+        for position, group in enumerate(file.group):
+            table = tree | tree["group"][position]
+            groups.append(_group(group, table, f"{at}group[{position}].", directory, file.group[:position]))
     else:
-        groups = (_group(file, f"{path}: ", directory, None, ()),)
-    return JobSpec(
-        id=id or file.id,
-        groups=groups,
-        priority=file.priority,
-        labels=file.labels,
-        retries_max=file.retries_max,
-        max_failures=file.max_failures,
-        job_timeout_ms=parse_duration_ms(file.job_timeout, f"{path}: job-timeout", *ANY),
-        queue_timeout_ms=parse_duration_ms(file.queue_timeout, f"{path}: queue-timeout", *ANY),
-        project=file.project,
-        on_lost_result=file.on_lost_result,
-        open=isinstance(groups[0].work, Framework),
-        on_failure=parse_follow_up(file.on_failure, f"{path}: on-failure", directory, file.priority, depth + 1),
-        on_success=parse_follow_up(file.on_success, f"{path}: on-success", directory, file.priority, depth + 1),
-    )
+        groups = [_group(file, tree, at, directory, ())]
+    given = _checked(tree, JOB_KINDS, START, at)
+    if id:
+        given["id"] = id
+    return with_job_options(JobSpec("", tuple(groups), open=bool(file.type)), given, directory, at, depth)
 
 
-def parse_follow_up(value: Any, key: str, directory: Path | None, priority: int, depth: int = 1) -> JobSpec | None:
-    """Convert the value of `on-failure` or `on-success`, whose name in errors is `key`. Raises InvalidArgument.
+def with_dashes(tree: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys of a job file for a dict or a JSON object, whose keys may also have underscores."""
+    table = {}
+    for written, value in tree.items():
+        key = str(written).replace("_", "-")
+        if key in table:
+            raise InvalidArgument(f"{key}: is given twice, with dashes and with underscores; remove one of them")
+        table[key] = value
+    if isinstance(table.get("group"), list) and all(isinstance(group, Mapping) for group in table["group"]):
+        table["group"] = [with_dashes(group) for group in table["group"]]
+    return table
 
-    `priority`, that of the first job, is the default. With a higher one, a receiver that hangs could take all slots.
+
+def job_spec(groups: tuple[GroupSpec, ...], given: Mapping[str, Any], **fields: Any) -> JobSpec:
+    """Create a job from the options that `check_options` has returned. Raises InvalidArgument."""
+    return with_job_options(JobSpec("", groups, **fields), given, Path())
+
+
+def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
+    """Check options, and return the job with them. Call options apply to all of its groups.
+
+    Raises:
+        TypeError: There is no option with one of the names.
+        InvalidArgument: An option has an invalid value, or does not apply to this job.
     """
-    if value is None or value == "":
+    given = check_options(options, START._replace(is_retried=True))
+    groups = []
+    for group in spec.groups:
+        check_options(given, _place_of(group.work))
+        if CALL_KINDS.keys().isdisjoint(given):
+            groups.append(group)
+            continue
+        changed = with_call_options(group, given, os.getcwd())
+        if "selectors" in given:
+            needed = [selector for selector in group.selectors if is_automatic(selector.key)]
+            changed = replace(changed, selectors=(*changed.selectors, *needed))
+        groups.append(changed)
+    return with_job_options(replace(spec, groups=tuple(groups)), given, Path())
+
+
+def with_job_options(
+    spec: JobSpec, given: Mapping[str, Any], directory: Path | None, at: str = "", depth: int = 0
+) -> JobSpec:
+    """Return a job with the job options among `given`. `at` names the job file. Raises InvalidArgument."""
+    spec = replace(spec, **{field: parsed(given, name) for name, field in _JOB_FIELDS.items() if name in given})
+    for name in FOLLOW_UPS:
+        if name in given:
+            key = _key(at, name)
+            spec = replace(spec, **{name: _follow_up(given[name], key, directory, spec.priority, depth + 1)})
+    return spec
+
+
+def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:
+    """Return the job in `project`; without one, in `default` unless the job or its id names a project."""
+    check_type("project", project, str)
+    if not project and spec.project == DEFAULT_PROJECT:
+        project = project_in(spec.id, default)
+    return replace(spec, project=project or spec.project)
+
+
+def _follow_up(value: Any, key: str, directory: Path | None, priority: int, depth: int) -> JobSpec | None:
+    """Convert the value of `on_failure` or `on_success`.
+
+    The follow-up inherits the priority of the first job. With a higher one, a receiver that hangs could take all slots.
+    """
+    if isinstance(value, JobSpec):
+        return value
+    if isinstance(value, Mapping):
+        value = with_dashes(value)
+    value = plain(value)
+    if not isinstance(value, str | list | dict):
+        raise InvalidArgument(f"{key} = {value!r:.80}: must be a URL, a command as a list, a job file or a JobSpec")
+    if value == "":
         return None
     if depth > DEPTH_MAX:
         raise InvalidArgument(f"{key}: {TOO_DEEP}")
+    if directory is not None:
+        directory = directory.absolute()
     if not is_job_file(value):
         return parse_job({"priority": priority} | as_job_file(value, key), key, directory, depth=depth)
     if directory is None:
         raise InvalidArgument(f"{key} = {show(value)}: needs a client that reads the file; send its keys as a table")
-    path = directory / value
+    path = directory / str(value)
     return parse_job(read_toml(str(path), key), str(path), path.parent.resolve(), depth=depth)
 
 
-def _check_absolute(file: GroupFile, path: str) -> None:
-    sent = {"working-dir": file.working_dir, "stdin": file.stdin, "stdin-file": file.stdin_file}
-    for key, value in (*sent.items(), *(("inputs", isinstance(one, str)) for one in file.inputs)):
-        if value:
-            raise InvalidArgument(f"{path}: {key}: needs a client that sends the files; use `tiflow job submit`")
+def _key(at: str, name: str) -> str:
+    """Return the name of an option for errors. Options have dashes in the job file that `at` names."""
+    if not at:
+        return name
+    return at + name.replace("_", "-")
+
+
+def _checked(table: Mapping[str, Any], kinds: Mapping[str, Kind], place: Place, at: str) -> dict[str, Any]:
+    """Return the options of a table that are among `kinds`, after `check_options`."""
+    options = {name: table.get(name.replace("_", "-")) for name in kinds}
+    try:
+        return check_options(options, place, lambda name: name.replace("_", "-"))
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{at}{error}") from None
+
+
+def _place_of(work: Work) -> Place:
+    if isinstance(work, Command):
+        return COMMAND
+    if isinstance(work, Framework):
+        return JOB_TYPE
+    if isinstance(work, Python) and work.durable:
+        return WORKFLOW
+    return START
+
+
+def _check_all_keys(tree: dict[str, Any], path: str) -> None:
+    _checked(tree, SCHEDULE_KINDS, START, f"{path}: ")
+    check_keys(tree, JobFile, path)
+    groups = tree.get("group", [])
+    if not isinstance(groups, list):
+        raise InvalidArgument(f"{path}: [group] is a single table; write [[group]] for each group")
+    job_keys = [name.replace("_", "-") for name in JOB_KINDS]
+    for position, group in enumerate(groups):
+        if isinstance(group, dict):
+            _refuse_keys(group, job_keys, f"{path}: ", "belongs to the job; move it above the first [[group]]")
+            check_keys(group, GroupFile, path, f"group[{position}].")
+
+
+def _refuse_keys(table: Mapping[str, Any], keys: Sequence[str], at: str, reason: str) -> None:
+    for key in keys:
+        if table.get(key) not in (None, "", []):
+            raise InvalidArgument(f"{at}{key}: {reason}")
+
+
+def _check_absolute(file: TasksFile, table: Mapping[str, Any], at: str) -> None:
+    """Raise InvalidArgument if a group needs files of the client's machine."""
+    reason = "needs a client that sends the files; use `tiflow job run`"
+    _refuse_keys(table, ("working-dir", "stdin", "stdin-file"), at, reason)
+    if any(isinstance(entry, str) for entry in table.get("inputs") or ()):
+        raise InvalidArgument(f"{at}inputs: {reason}")
     names = [("cwd", file.cwd or None), ("items-glob", file.items_glob), ("items-file", file.items_file)]
     names += [("path", entry) for entry in file.path or ()] + [("argv", one) for one in file.argv[:1] if "/" in one]
     for key, name in names:
         if name is not None and not name.startswith(("/", "{item}", STDLIB)):
-            raise InvalidArgument(f"{path}: {key} = {show(name)}: must be an absolute path on the executors")
+            raise InvalidArgument(f"{at}{key} = {show(name)}: must be an absolute path on the executors")
 
 
 def _import_path(entries: Sequence[str], directory: Path | None) -> tuple[str, ...]:
@@ -307,32 +332,31 @@ def _import_path(entries: Sequence[str], directory: Path | None) -> tuple[str, .
     )
 
 
-def _check_all_keys(tree: dict[str, Any], path: str) -> None:
-    check_keys(tree, JobFile, path)
-    groups = tree.get("group")
-    if isinstance(groups, dict):
-        raise InvalidArgument(f"{path}: [group] is a single table; write [[group]] for each group")
-    for at, group in enumerate(groups if isinstance(groups, list) else ()):
-        if isinstance(group, dict):
-            check_keys(group, GroupFile, path, f"group[{at}].")
-
-
 def _group(
-    file: GroupFile, at: str, directory: Path | None, placement: PlacementFile | None, above: Sequence[GroupFile]
+    file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None, above: Sequence[TasksFile]
 ) -> GroupSpec:
-    group = _group_spec(file, at, _work(file, at, directory), file.placement or placement)
-    return msgspec.structs.replace(
-        group,
-        **_items(file, at, directory),
-        after=_after(file, at, above),
-        directory=str(directory or "") if file.outputs is None else "",
-        outputs=file.outputs or (),
-        files=_files(file, directory),
-        packages=parse_env(file.env, None if directory is None else str(directory), f"{at}env"),
-    )
+    """Convert a [[group]], or the top level of a file without groups. `file` is `table` as a struct."""
+    if directory is None:
+        _check_absolute(file, table, at)
+    work = _work(file, table, at, directory)
+    files = None
+    if file.stdin or file.stdin_file:
+        files = Files(str(directory), stdin=file.stdin, stdin_file=file.stdin_file)
+    after = _after(file, at, above)
+    items = _items(file, at, directory)
+    group = GroupSpec(file.name, work, after=after, directory=str(directory or ""), files=files, **items)
+    return _with_table(group, table, at, directory)
 
 
-def _after(file: GroupFile, at: str, above: Sequence[GroupFile]) -> tuple[After, ...]:
+def _with_table(group: GroupSpec, table: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
+    given = _checked(table, CALL_KINDS, _place_of(group.work), at)
+    try:
+        return with_call_options(group, given, None if directory is None else str(directory))
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{at}{error}") from None
+
+
+def _after(file: TasksFile, at: str, above: Sequence[TasksFile]) -> tuple[After, ...]:
     entries = file.after if isinstance(file.after, tuple) else (file.after,)
     tables = [AfterFile(one) if isinstance(one, str) else one for one in entries]
     named = [After(one.group, one.on) for one in tables if one.group is not None]
@@ -342,104 +366,30 @@ def _after(file: GroupFile, at: str, above: Sequence[GroupFile]) -> tuple[After,
     return (*named, *(After(name, one.on) for one in tables if one.group is None for name in others))
 
 
-def _files(file: GroupFile, directory: Path | None) -> Files | None:
-    if not (file.working_dir or file.inputs or file.stdin or file.stdin_file):
-        return None
-    earlier = tuple(OutputsOf(one.group, one.same_index) for one in file.inputs if isinstance(one, InputFile))
+def _job_master(file: Any, tree: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
+    """Return the group of the job master, with which a long-running job starts."""
+    others = [key for key in ("group", *_OWN_KEYS) if key != "path"]
+    reason = f"has no effect with type = {show(file.type)}, which names a long-running job type; remove one of them"
+    _refuse_keys(tree, others, at, reason)
     if directory is None:
-        return Files("", outputs_of=earlier, is_sent=True)
-    working_dir = file.working_dir and os.path.normpath(directory / os.path.expanduser(file.working_dir))
-    patterns = tuple(one for one in file.inputs if isinstance(one, str))
-    return Files(str(directory), working_dir, patterns, earlier, stdin=file.stdin, stdin_file=file.stdin_file)
+        _check_absolute(file, tree, at)
+    work = master_work(file.type, file.config, _import_path(file.path or (), directory), at=at)
+    group = _with_table(GroupSpec(MASTER_GROUP, work), tree, at, directory)
+    return replace(group, selectors=(*group.selectors, advertised(file.type)))
 
 
-def _group_spec(file: GroupFile, at: str, work: Work, placement: PlacementFile | None) -> GroupSpec:
-    """Return a group with one task."""
-    placement = placement or PlacementFile()
-    return GroupSpec(
-        name=file.name,
-        work=work,
-        selectors=tuple(parse_selector(text, f"{at}selectors") for text in file.selectors),
-        retry=_retry(file, at),
-        timeout_ms=parse_duration_ms(file.timeout, f"{at}timeout", *ANY),
-        grace_ms=parse_duration_ms(file.grace, f"{at}grace", *ANY),
-        resources=parse_resources(file.resources, f"{at}resources"),
-        placement=PlacementPolicy(placement.strategy, placement.spread_over, placement.max_per_executor),
-        limits=_limits(file.limits, f"{at}limits."),
-        secrets=file.secrets,
-        env=dict(parse_variables(file.env, file.env_vars, f"{at}env-vars")),
-    )
-
-
-def _job_master(file: JobFile, at: str, directory: Path | None) -> GroupSpec:
-    """Return the group of the job master, with which a framework job starts."""
-    if near := difflib.get_close_matches(file.type, SIMPLE, n=1, cutoff=0.85):
-        raise InvalidArgument(f'{at}type = "{file.type}": is not known; did you mean "{near[0]}"?')
-    _refuse_others(
-        at,
-        file.type,
-        **{
-            "function": file.function,
-            "argv": file.argv,
-            "env": file.env,
-            "env-vars": file.env_vars,
-            "cwd": file.cwd,
-            "result": file.result,
-            "items": file.items,
-            "items-glob": file.items_glob,
-            "items-file": file.items_file,
-            "count": file.count,
-            "after": file.after,
-            "outputs": file.outputs,
-            "name": file.name if file.name != _NAME else "",
-        },
-    )
-    path = _import_path(file.path or (), directory)
-    group = _group_spec(file, at, master_work(file.type, file.config, path, at=at), file.placement)
-    selectors = (*group.selectors, advertised(file.type))
-    return msgspec.structs.replace(group, name=MASTER_GROUP, selectors=selectors, files=_files(file, directory))
-
-
-def _limits(file: LimitsFile, at: str) -> Limits:
-    return Limits(
-        memory_bytes=parse_bytes(file.memory, f"{at}memory", *ANY) if file.memory else 0,
-        open_files=file.open_files,
-        output_bytes=parse_bytes(file.output, f"{at}output", *ANY) if file.output else 0,
-        nice=file.nice,
-    )
-
-
-def _retry(file: GroupFile, at: str) -> RetryPolicy:
-    def seconds(key: str, text: str | None) -> float | None:
-        return None if text is None else parse_duration_ms(text, f"{at}{key}", *ANY) / 1_000
-
-    return RetryPolicy(
-        attempts=file.attempts,
-        backoff_s=seconds("backoff", file.backoff),
-        backoff_multiplier=file.backoff_multiplier,
-        backoff_max_s=seconds("backoff-max", file.backoff_max),
-        backoff_reset_s=seconds("backoff-reset", file.backoff_reset),
-        retry_on=file.retry_on,
-    )
-
-
-def _work(file: GroupFile, at: str, directory: Path | None) -> Work:
-    kind = file.type or ("python" if file.function else "command" if file.argv else "")
-    if kind not in SIMPLE:
-        given = f'type = "{file.type}": is not known' if file.type else "type is missing"
-        more = "; for a framework type, write a job file without [[group]]" if file.type else ""
-        raise InvalidArgument(f'{at}{given}; write type = "python" or type = "command"{more}')
-    if kind == "python":
-        _refuse_others(at, "python", argv=file.argv, cwd=file.cwd, result=file.result)
-        if not file.function:
-            raise InvalidArgument(
-                f'{at}function is missing; write function = "MODULE:FUNCTION", for example "wordcount:count_words"'
-            )
-        path = file.path if file.path is not None else (".",) if directory else ()
-        return Python(function=file.function, path=_import_path(path, directory))
-    _refuse_others(at, "command", function=file.function, path=file.path)
+def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | None) -> Work:
+    if file.function:
+        _refuse_keys(table, ("argv", "cwd", "result"), at, "has no effect with function; remove one of them")
+        path = file.path
+        if path is None and directory is not None:
+            path = (".",)
+        return Python(function=file.function, path=_import_path(path or (), directory))
     if not file.argv:
-        raise InvalidArgument(f'{at}argv is missing; write the program and its arguments: argv = ["sleep", "1"]')
+        raise InvalidArgument(
+            f'{at}argv or function is missing; write argv = ["sleep", "1"], or function = "wordcount:count_words"'
+        )
+    _refuse_keys(table, ("path",), at, "has no effect with argv; remove one of them")
     return command(file.argv, file.cwd, file.result, str(directory or "/"))
 
 
@@ -456,13 +406,7 @@ def command(argv: Sequence[str | os.PathLike[str]], cwd: str, result: str, direc
     return Command(argv=(program, *words[1:]), cwd=absolute(cwd) if cwd else "", result=result)
 
 
-def _refuse_others(at: str, kind: str, **fields: Any) -> None:
-    for name, value in fields.items():
-        if value:
-            raise InvalidArgument(f'{at}{name}: has no effect with type = "{kind}"; remove it, or change the type')
-
-
-def _items(file: GroupFile, at: str, directory: Path | None) -> dict[str, Any]:
+def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
     """Return the fields of a GroupSpec that describe its items. Items in other files are read at submission."""
     sources = {
         "items": file.items,

@@ -17,7 +17,7 @@ GROUPS_PER_JOB_MAX = 100
 TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
-ATTEMPTS_MAX = 600
+ATTEMPTS_MAX = 1_000_000
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
 DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs
@@ -45,6 +45,7 @@ DAY_MS = DAY_S * 1_000
 CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
 KEEP_WARM_MS = 600_000
+GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
 INPUTS_MAX = 10_000  #: patterns per group
@@ -157,24 +158,20 @@ class ExecutorGroup(NamedTuple):
 class RetryPolicy(Record, frozen=True):
     """The rules for retries of failed tasks.
 
-    Fields that are None get their value when the job is submitted: for ordinary tasks from `[job-backoff]` in the
-    masters' settings. Job masters are retried without a limit, after 1 s, 2 s, 4 s and so on up to 1 minute, and
-    again after 1 s once they have run for a minute; workers get the values of their job master.
-
-    Example::
-
-        tiflow.RetryPolicy(attempts=5, backoff_s=10, retry_on=(75,))
+    Fields that are None get their value when the job is submitted: from DEFAULT_RETRY for tasks, from DURABLE_RETRY
+    for the function of a workflow, and from `[job-backoff]` in the masters' settings for job masters. Workers get the
+    values of their job master.
     """
 
     #: attempts per task, including the first one; attempts that were lost with their executor do not count. 0 means
     #: unlimited
     attempts: Annotated[int | None, Between(1, ATTEMPTS_MAX, or_zero=True)] = None
     #: delay before the second attempt, in seconds
-    backoff_s: Annotated[float | None, Between(0, 3_600, whole=False)] = None
+    backoff_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
     #: factor by which each further delay grows
     backoff_multiplier: Annotated[float | None, Between(1, 10, whole=False)] = None
     #: longest delay, in seconds
-    backoff_max_s: Annotated[float | None, Between(0, DAY_S, whole=False)] = None
+    backoff_max_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
     #: run time in seconds after which an attempt counts as healthy. If it fails later, failures are counted from 1
     #: again; 0 means never
     backoff_reset_s: Annotated[float | None, Between(0, 30 * DAY_S, whole=False)] = None
@@ -196,14 +193,16 @@ class RetryPolicy(Record, frozen=True):
         return min(wait_s, longest_s)
 
     def with_defaults(self, defaults: "RetryPolicy") -> "RetryPolicy":
-        """Replace None by the values of `defaults`."""
-        names = [name for name in self.__struct_fields__ if getattr(self, name) is None]
+        """Fill the fields that are not set from `defaults`. A default limit never shortens an explicit backoff."""
+        if self.backoff_s is not None and defaults.backoff_max_s is not None:
+            defaults = replace(defaults, backoff_max_s=max(defaults.backoff_max_s, self.backoff_s))
+        names = [name for name in self.__struct_fields__ if getattr(self, name) in (None, ())]
         return replace(self, **{name: getattr(defaults, name) for name in names})
 
 
 _GROWTH_STEPS_MAX = 1_000  #: with a multiplier near 1, the backoff grows no longer after this many failures
 
-DEFAULT_RETRY = RetryPolicy(3, 1.0, 1.2, 300.0, 0.0)
+DEFAULT_RETRY = RetryPolicy(1, 1.0, 2.0, 300.0, 0.0)  #: for tasks and commands
 #: default for job masters and workers, which may run for years: a failure must not end them
 MEMBER_RETRY = RetryPolicy(0, 1.0, 2.0, 60.0, 60.0)
 #: for crashes of the function of a durable job. They are counted from 0 again after each step
@@ -298,7 +297,7 @@ class Files(Record, frozen=True):
 
 
 class Packages(Record, frozen=True):
-    """The Python environment of tasks (`env`). At most one field is set; with none, it has no packages."""
+    """The Python environment of tasks. At most one field is set; with none, it has no packages."""
 
     requirements: Annotated[tuple[str, ...], Length(0, REQUIREMENTS_MAX)] = ()  #: as in a requirements file
     #: path on the client of a requirements file, pyproject.toml or uv.lock. Its content is an attachment
@@ -329,7 +328,7 @@ class GroupSpec(Record, frozen=True):
     selectors: Annotated[tuple[Selector, ...], Length(0, SELECTORS_MAX)] = ()
     retry: RetryPolicy = RetryPolicy()
     timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0  #: run time limit per attempt; 0 means unlimited
-    grace_ms: Annotated[Millis, Between(0, 3_600_000)] = 5_000  #: time between SIGTERM and SIGKILL
+    grace_ms: Annotated[Millis, Between(0, GRACE_MS_MAX)] = 5_000  #: time between SIGTERM and SIGKILL
     #: resources that each task needs while it runs: cpu in thousandths of a core, memory in bytes, others in units
     resources: dict[str, int] = {}
     placement: PlacementPolicy = PlacementPolicy()

@@ -13,8 +13,8 @@ from tiflow.spec.names import bare
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
 WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
 URL_VARIABLE, EVENT_VARIABLE = "WEBHOOK_URL", "TIFLOW_EVENT"
-_COMMAND = {"attempts": 10, "backoff": "1s", "backoff-multiplier": 2, "backoff-max": "5m"}
-_URL = _COMMAND | {"name": "webhook", "attempts": 300, "timeout": "20s"}  #: about a day
+_COMMAND = {"retries": 9}
+_URL = {"name": "webhook", "retries": 299, "timeout": "20s"}  #: about a day
 
 
 def is_job_file(value: Any) -> bool:
@@ -31,10 +31,10 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
     if not isinstance(value, str | dict):
         if value and is_url(value[0]):
             raise InvalidArgument(f"{key}: a list is a command; write the URL alone, without brackets")
-        return _COMMAND | {"type": "command", "argv": value}
+        return _COMMAND | {"argv": value}
     table = {"url": value} if isinstance(value, str) else dict(value)
     if "url" not in table:
-        return table if "group" in table or "config" in table else _COMMAND | table
+        return table if "group" in table or "type" in table else _COMMAND | table
     url = table.pop("url")
     for other in ("type", "argv", "function", "items", "items-glob", "items-file", "count", "secrets", "group"):
         if other in table:

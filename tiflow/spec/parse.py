@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from msgspec import msgpack
 
-from tiflow.base.values import parse_pairs, show
+from tiflow.base.values import SIZE_UNITS, parse_pairs, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -65,10 +65,11 @@ def parse_resources(amounts: Mapping[str, Any], key: str) -> dict[str, int]:
 
     The result is sorted by name, with cpu in thousandths of a core and memory in bytes.
     """
-    return {name: _parse_amount(name, amounts[name], f"{key}.{name}") for name in sorted(amounts)}
+    return {name: parse_amount(name, amounts[name], f"{key}.{name}") for name in sorted(amounts)}
 
 
-def _parse_amount(name: str, value: Any, key: str) -> int:
+def parse_amount(name: str, value: Any, key: str) -> int:
+    """Parse the amount of one resource."""
     whole, part, remedy = _AMOUNTS.get(name, (1, {}, "write a whole number"))
     match = re.fullmatch(r"(\d{1,16})(\.\d{1,9})?\s*([A-Za-z]*)", str(value).strip())
     unit = match[3] if match else ""
@@ -87,15 +88,10 @@ def _parse_amount(name: str, value: Any, key: str) -> int:
     return int(amount)
 
 
-_BYTES = {"B": 1} | {
-    f"{prefix}{unit}": base ** (power + 1)
-    for power, prefix in enumerate("KMGT")
-    for unit, base in (("iB", 1_024), ("i", 1_024), ("B", 1_000))
-}
 #: name → (factor for amounts without a unit, factors of the units, remedy for errors)
 _AMOUNTS: dict[str, tuple[int, dict[str, int], str]] = {
     "cpu": (1_000, {"m": 1}, 'write cores, for example 0.5, or thousandths, for example "500m"'),
-    "memory": (1, _BYTES, 'write bytes, or a number and a unit, for example "512MiB" or "2GB"'),
+    "memory": (1, SIZE_UNITS, 'write bytes, or a number and a unit, for example "512MiB" or "2GB"'),
 }
 
 

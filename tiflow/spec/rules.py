@@ -37,7 +37,7 @@ class Between(Rule, frozen=True):
         if not isinstance(value, int if self.whole else int | float):
             raise InvalidField(key, "must be a whole number" if self.whole else "must be a number", value)
         if not (self.low <= value <= self.high or (self.or_zero and value == 0)):
-            raise InvalidField(key, "must be between {low} and {high}", value, (self.low, self.high))
+            raise InvalidField(key, f"must be between {self.low} and {self.high}", value)
 
 
 class OneOf(Rule, frozen=True):

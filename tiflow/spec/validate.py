@@ -98,8 +98,8 @@ def _check_one(spec: JobSpec) -> None:
     if (tasks := sum(group.count for group in spec.groups)) > TASKS_PER_JOB_MAX:
         raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
     if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
-        reason = 'cancels the groups with on = "failure" before they can run; remove it, or use {other}'
-        raise InvalidField("max_failures", reason, 1, other="on_failure")
+        reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
+        raise InvalidField("max_failures", reason, 1)
 
 
 def check_regex_count(groups: Sequence[GroupSpec]) -> None:
@@ -279,7 +279,7 @@ def check_files(group: GroupSpec, at: str = "") -> None:
             raise InvalidField(f"{at}inputs", "must be a group in after; add it there", source.group)
     stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
     if stdins > 1:
-        raise InvalidField(f"{at}stdin", "conflicts with {other}; remove one of them", other="stdin_file")
+        raise InvalidField(f"{at}stdin", "cannot be both a text and a file; remove one of them")
     if stdins and not isinstance(work, Command):
         raise InvalidField(f"{at}stdin", "only commands have it; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:

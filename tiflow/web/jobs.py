@@ -14,7 +14,7 @@ from tiflow.base.values import parse_duration_ms
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.job_file import JobFile, parse_job
+from tiflow.spec.job_file import JobFile, parse_job, with_dashes
 from tiflow.spec.model import JobSpec
 from tiflow.spec.validate import check_job
 from tiflow.views.job_filter import JobFilter
@@ -61,7 +61,7 @@ class Times(Struct, frozen=True):
 
 class ScheduleSettings(Parameters, frozen=True):
     cron: str
-    job: JobFile
+    job: JobFile  # type: ignore[valid-type]
     timezone: str = "UTC"
     overlap: Literal["skip", "allow", "replace"] = "skip"
     missed: Literal["skip", "run-once"] = "skip"
@@ -186,7 +186,7 @@ async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:
     def parse() -> JobSpec:
         try:
             is_engine = name == "body" and isinstance(tree.get("config"), str)
-            spec = spec_of(convert(tree, EngineJob)) if is_engine else parse_job(tree, name, None)
+            spec = spec_of(convert(tree, EngineJob)) if is_engine else parse_job(with_dashes(tree), name, None)
             check_job(replace(spec, id=spec.id or "generated"))
         except InvalidField as error:
             raise error.in_file(name) from None

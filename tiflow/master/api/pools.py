@@ -7,6 +7,7 @@ from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.sessions.session import preparations
 from tiflow.rpc import api
+from tiflow.spec.model import DEFAULT_RETRY
 from tiflow.sched.apply.pools import revoked_ranges
 from tiflow.sched.state.commands import (
     AddGroup,
@@ -28,7 +29,7 @@ class PoolService:
     async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
         uid, drop = request.uid, request.drop
         self._context.record_wait(request.waiter, uid)
-        group = replace(request.group, retry=request.group.retry.with_defaults(self._context.retry))
+        group = replace(request.group, retry=request.group.retry.with_defaults(DEFAULT_RETRY))
         command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
         leader = self._context.leader
         leader.placer.place_new(self._context.state.job_of(uid), [Group(uid, group.name, 0, group.count, spec=group)])

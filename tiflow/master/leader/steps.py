@@ -37,7 +37,7 @@ from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, JobSpec
 from tiflow.spec.steps import END, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
@@ -58,7 +58,6 @@ class StepRequests:
         self._proposer = term.proposer
         self._watchers = watchers
         self._waits = waits
-        self._retry = term.config.job_backoff.policy()
         self._active: set[tuple[Session, int, int]] = set()  #: tasks that wait for a reply; each has one request
 
     def take(self, session: Session, calls: Iterable[pb.StepCall]) -> None:
@@ -178,7 +177,7 @@ class StepRequests:
             index,
             request.begin,
             request.outcome,
-            group and replace(group, retry=group.retry.with_defaults(self._retry)),
+            group and replace(group, retry=group.retry.with_defaults(DEFAULT_RETRY)),
             request.has_failed,
             child and self._completed(child, state.jobs[placement.job_id].spec),
             run_ms=request.run_ms,

@@ -4,23 +4,23 @@ different settings still apply it alike."""
 from msgspec.structs import replace
 
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import DURABLE_RETRY, GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
+from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, GROUPS_PER_JOB_MAX, JobSpec, RetryPolicy
 from tiflow.spec.rules import Length
 
 
 def with_retry_policy(spec: JobSpec, configured: RetryPolicy) -> JobSpec:
     """Return the spec and its follow-ups with defaults for the parts of their retry policies that are not set.
-    `configured` is the masters' default for ordinary tasks."""
+    `configured` is the masters' default for job masters."""
     return changed(spec, lambda job: _complete(job, configured))
 
 
 def _complete(spec: JobSpec, configured: RetryPolicy) -> JobSpec:
     Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
     if spec.framework:
-        defaults = MEMBER_RETRY
+        defaults = configured
     elif spec.durable:
         defaults = DURABLE_RETRY
     else:
-        defaults = configured
+        defaults = DEFAULT_RETRY
     groups = [replace(group, retry=group.retry.with_defaults(defaults)) for group in spec.groups]
     return replace(spec, groups=tuple(groups))

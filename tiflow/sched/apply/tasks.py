@@ -269,11 +269,13 @@ def fresh_runs(state: Tables, group: Group) -> Iterator[tuple[int, int]]:
 def backoff_ms(policy: RetryPolicy, uid: int, index: int, attempt: int, failures: int) -> Millis:
     """Return how long a task waits before its next attempt.
 
-    The time grows by the multiplier of the policy with each failure. A jitter of up to 10 % spreads the retries of
-    tasks that failed together; it comes from a hash, because all replicas must compute the same value.
+    The time grows by the multiplier of the policy with each failure. A jitter adds up to 10 %, within the limit of
+    the policy, to spread the retries of tasks that failed together. The jitter comes from a hash, because all replicas
+    must compute the same value.
     """
-    jitter = crc32(b"%d/%d/%d" % (uid, index, attempt)) % 2_001 - 1_000
-    return int(policy.backoff_after_s(failures) * (10_000 + jitter) / 10)
+    jitter = crc32(b"%d/%d/%d" % (uid, index, attempt)) % 1_001
+    wait_ms = policy.backoff_after_s(failures) * (10_000 + jitter) / 10
+    return int(min(wait_ms, (policy.backoff_max_s or 0) * 1_000))
 
 
 # ---- placement

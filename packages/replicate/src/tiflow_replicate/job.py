@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct, json
 
-from tiflow import NotFound, RetryPolicy, Unavailable
+from tiflow import NotFound, Unavailable
 from tiflow.framework import Final, JobMaster, Request, WorkerSpec, WorkerView
 from tiflow_replicate.chunks.checking import begin_check
 from tiflow_replicate.config import Config
@@ -27,7 +27,7 @@ CONNECT_WAIT_S = 5.0  #: how long a new job waits for a server that does not ans
 SLOT_WAIT_S = 5.0  #: how long a follower waits for a slot before the workers for chunks give up theirs
 OWNER_KEY, WARNINGS_KEY = "owner", "warnings"
 #: a worker fails only if it is killed or has a bug, and each second of backoff is one of lag
-RETRY = RetryPolicy(attempts=0, backoff_s=0.2, backoff_max_s=2)
+RETRY: dict[str, Any] = {"retries": -1, "backoff": 0.2, "backoff_max": 2}
 
 T = TypeVar("T")
 
@@ -162,7 +162,7 @@ class Replicate(JobMaster):
         settings, now_s = self._settings, time.monotonic()
 
         def spec(kind: str, **config: str) -> WorkerSpec:
-            return WorkerSpec({"job": self.config, **config}, kind, settings.worker_selectors, retry=RETRY)
+            return WorkerSpec({"job": self.config, **config}, kind, settings.worker_selectors, **RETRY)
 
         followers = {
             f"follow-{one.source_id}": spec("follow", source=one.source_id) for one in settings.mysql_instances

@@ -1,0 +1,440 @@
+"""The options of calls and jobs, which have the same names in Python, job files, `--set` and REST.
+
+`check_options` checks them for the `Place` where they are used, and `with_call_options` writes them into a group. The
+options of a whole job are written by `job_file.with_job_options`, because a follow-up can be a job file.
+"""
+
+import difflib
+import os
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.base.arguments import check_type
+from tiflow.base.values import duration_ms, parse_bytes, show
+from tiflow.errors import InvalidArgument
+from tiflow.spec.model import (
+    ATTEMPTS_MAX,
+    DAY_MS,
+    GRACE_MS_MAX,
+    TASKS_PER_JOB_MAX,
+    TIMEOUT_MS_MAX,
+    Files,
+    GroupSpec,
+    JobSpec,
+    Limits,
+    OutputsOf,
+    PlacementPolicy,
+    RetryPolicy,
+    Selector,
+)
+from tiflow.spec.packages import parse_packages
+from tiflow.spec.parse import parse_amount, parse_resources, parse_selector
+from tiflow.spec.rules import Between, check_fields
+
+Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
+Path: TypeAlias = str | os.PathLike[str]
+Failure: TypeAlias = type[BaseException] | str | int  #: an exception type, its name, or an exit code
+#: a URL, ``"secret:PROJECT/NAME"``, a command, a job, a job file, a dict with the keys of a job file, or a workflow
+FollowUp: TypeAlias = Path | Sequence[str] | JobSpec | Mapping[str, Any] | Callable[..., Any]
+
+UNLIMITED_RETRIES = -1
+
+
+class Options(TypedDict, total=False):
+    """The options of calls and jobs. Each option can be left out, and None restores its default.
+
+    Durations are seconds, strings such as ``"30s"``, or timedeltas. Sizes are bytes or strings such as ``"4GiB"``.
+    An option that cannot apply where it is used raises InvalidArgument.
+    """
+
+    #: how often a call runs again after an exception, a non-zero exit code, a crash or a timeout; 0 by default, and
+    #: -1 means unlimited. A call whose executor is lost always runs again
+    retries: int | None
+    #: retry only these exception types with their subclasses, or only these exit codes of a command
+    retry_on: Failure | Sequence[Failure] | None
+    backoff: Duration | None  #: delay before the first retry, which doubles for each further retry; 1 s by default
+    backoff_max: Duration | None  #: longest delay; by default 5 minutes, or `backoff` if that is longer
+    timeout: Duration | None  #: run time limit of each attempt; unlimited by default
+    grace: Duration | None  #: time between SIGTERM and SIGKILL when an attempt is stopped; 5 s by default
+    cpu: float | str | None  #: cores that each call needs
+    memory: int | str | None  #: memory that each call needs
+    gpu: int | None  #: GPUs that each call needs
+    resources: Mapping[str, float | str] | None  #: other resources that each call needs, such as ``{"license": 1}``
+    selectors: Sequence[str] | None  #: conditions on the labels of executors, such as ``["zone=eu", "gpu"]``
+    #: how calls are distributed over the executors: ``strategy``, ``spread_over`` and ``max_per_executor``
+    placement: Mapping[str, str | int] | None
+    #: what each attempt may use: the sizes ``memory`` and ``output``, and the numbers ``open_files`` and ``nice``
+    ulimits: Mapping[str, int | str] | None
+    #: a list such as ``["numpy==2.*"]``, a requirements file, pyproject.toml, uv.lock, or the path or name of an
+    #: environment on the executors. By default, calls use the packages of the executor or of the calling task
+    packages: Sequence[str] | Path | None
+    #: environment variables. The executor replaces ``$NAME`` and ``${NAME}`` by its own variables, and ``$$`` by ``$``
+    env: Mapping[str, str] | None
+    secrets: Mapping[str, str] | None  #: environment variables with secret values, such as ``{"DB": "payroll/db"}``
+    #: directory to send, without the files that .gitignore lists. Calls run in a copy of it and import from there
+    working_dir: Path | None
+    inputs: Sequence[Path] | None  #: patterns of further files to send, such as ``["data/*.csv", "{item}"]``
+    outputs: Sequence[str] | None  #: patterns of files to keep with the job. Each call starts in an empty directory
+    output: Literal["show", "log"] | None  #: whether submitted calls print their output in this process, or only log it
+    setup: str | None  #: ``"module:function"`` that each worker process calls once, before it imports your code
+    concurrency: int | None  #: maximum number of calls that run at the same time, within one job or one connection
+    keep_warm: Duration | None  #: how long an idle worker process waits for the next call; 10 minutes by default
+    isolated: bool | None  #: whether each call runs in a new process
+
+    id: str | None  #: id of the job; generated by default
+    project: str | None  #: project whose quotas the job uses; by default the project of the connection
+    priority: int | None  #: 0 to 100; jobs with a higher priority run first; 50 by default
+    labels: Mapping[str, str] | None  #: free text for finding the job
+    deadline: Duration | None  #: the job fails if it has not ended this long after it was submitted
+    expires: Duration | None  #: the job fails if it has not started this long after it was submitted
+    max_failures: int | None  #: the job fails as soon as this many calls have failed; by default all calls run
+    keep: Duration | None  #: how long the ended job is kept; by default 7 days after success and 30 after failure
+    on_failure: FollowUp | None  #: URL to notify, or command or job to run, when the job has failed
+    on_success: FollowUp | None  #: URL to notify, or command or job to run, when the job has succeeded
+
+    cron: str | None  #: when a deployed workflow starts, such as ``"30 2 * * *"``
+    timezone: str | None  #: time zone of `cron`; UTC by default
+    overlap: Literal["skip", "allow", "replace"] | None  #: what happens if the previous run has not ended
+    missed: Literal["skip", "run-once"] | None  #: what happens to the runs that were due while the cluster was down
+
+
+# ---- the values of the options
+
+
+class InputGroup(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
+    """A table in `inputs`, which names an earlier group of a job file."""
+
+    group: str
+    same_index: bool = False
+
+
+class Kind(NamedTuple):
+    """How an option is checked."""
+
+    type: Any  #: type of its value in TOML and JSON, to which `plain` converts Python objects
+    #: takes the value and the name for errors, and returns the value for the job model
+    parse: Callable[[Any, str], Any] = lambda value, key: value
+
+
+def _duration(minimum_ms: int, maximum_ms: int = TIMEOUT_MS_MAX) -> Kind:
+    return Kind(float | str, partial(duration_ms, minimum_ms=minimum_ms, maximum_ms=maximum_ms))
+
+
+def _size(minimum: int, maximum: int) -> Kind:
+    return Kind(int | str, lambda value, key: parse_bytes(str(value), key, minimum, maximum))
+
+
+def _number(minimum: int, maximum: int) -> Kind:
+    def parse(value: int, key: str) -> int:
+        Between(minimum, maximum).check(key, value)
+        return value
+
+    return Kind(int, parse)
+
+
+def _retry_on(value: Any, key: str) -> tuple[int | str, ...]:
+    if not isinstance(value, list):
+        return (value,)
+    if not value:
+        raise InvalidArgument(f"{key} = []: is empty; to retry nothing, set retries to 0")
+    return tuple(value)
+
+
+def _selectors(value: list[str], key: str) -> tuple[Selector, ...]:
+    return tuple(parse_selector(text, key) for text in value)
+
+
+def _gpu(value: int, key: str) -> int:
+    return value and parse_amount("gpu", value, key)
+
+
+def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Parse the value of an option that has keys of its own."""
+    parsed = {}
+    for written, value in table.items():
+        name = written.replace("-", "_")
+        if name not in kinds:
+            raise InvalidArgument(f"{key}.{written}: is not known; {_suggest(name, list(kinds))}")
+        check_type(f"{key}.{written}", value, kinds[name].type)
+        parsed[name] = kinds[name].parse(value, f"{key}.{written}")
+    return parsed
+
+
+def _placement(value: Mapping[str, Any], key: str) -> PlacementPolicy:
+    policy = PlacementPolicy(**_table(_PLACEMENT, value, key))
+    check_fields(policy, f"{key}.")
+    return policy
+
+
+def _ulimits(value: Mapping[str, Any], key: str) -> Limits:
+    given = _table(_ULIMITS, value, key)
+    return Limits(given.get("memory", 0), given.get("open_files", 0), given.get("output", 0), given.get("nice", 0))
+
+
+_PLACEMENT = {"strategy": Kind(str), "spread_over": Kind(str), "max_per_executor": _number(0, TASKS_PER_JOB_MAX)}
+_ULIMITS = {
+    "memory": _size(16 << 20, 1 << 50),
+    "open_files": _number(16, 1 << 20),
+    "output": _size(64 << 10, 1 << 40),
+    "nice": _number(0, 19),
+}
+_FOLLOW_UP = Kind(str | list[str] | dict[str, Any])
+
+CALL_KINDS = {
+    "retries": _number(UNLIMITED_RETRIES, ATTEMPTS_MAX - 1),
+    "retry_on": Kind(int | str | list[int | str], _retry_on),
+    "backoff": _duration(0),
+    "backoff_max": _duration(0),
+    "timeout": _duration(1),
+    "grace": _duration(0, GRACE_MS_MAX),
+    "cpu": Kind(float | str, partial(parse_amount, "cpu")),
+    "memory": Kind(float | str, partial(parse_amount, "memory")),
+    "gpu": Kind(int, _gpu),
+    "resources": Kind(dict[str, Any], parse_resources),
+    "selectors": Kind(list[str], _selectors),
+    "placement": Kind(dict[str, Any], _placement),
+    "ulimits": Kind(dict[str, Any], _ulimits),
+    "packages": Kind(str | list[str]),
+    "env": Kind(dict[str, str]),
+    "secrets": Kind(dict[str, str]),
+    "working_dir": Kind(str),
+    "inputs": Kind(list[str | InputGroup]),
+    "outputs": Kind(list[str], lambda value, key: tuple(value)),
+    "output": Kind(Literal["show", "log"]),
+    "setup": Kind(str),
+    "concurrency": _number(1, TASKS_PER_JOB_MAX),
+    "keep_warm": _duration(0, DAY_MS),
+    "isolated": Kind(bool),
+}
+JOB_KINDS = {
+    "id": Kind(str),
+    "project": Kind(str),
+    "priority": _number(0, 100),
+    "labels": Kind(dict[str, str]),
+    "deadline": _duration(1),
+    "expires": _duration(1),
+    "max_failures": _number(0, TASKS_PER_JOB_MAX),
+    "on_failure": _FOLLOW_UP,
+    "on_success": _FOLLOW_UP,
+}
+SCHEDULE_KINDS = {
+    "cron": Kind(str),
+    "timezone": Kind(str),
+    "overlap": Kind(Literal["skip", "allow", "replace"]),
+    "missed": Kind(Literal["skip", "run-once"]),
+}
+KINDS = CALL_KINDS | JOB_KINDS | SCHEDULE_KINDS
+FOLLOW_UPS = ("on_failure", "on_success")
+
+
+# ---- where they apply
+
+
+class Place(NamedTuple):
+    """A way to run something, and the options that apply to it."""
+
+    name: str  #: for errors
+    options: frozenset[str]
+    remedy: str = "remove it"  #: what to do about another option
+    is_retried: bool = False  #: whether `retries` has a default other than 0
+
+
+_CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
+_PROCESS = frozenset({"setup", "keep_warm", "isolated"})
+_RETRY = frozenset({"retries", "retry_on", "backoff", "backoff_max"})
+_NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
+_FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
+
+TASK = Place("a task", _CALL | _JOB, "only a deployed workflow has a schedule")
+SUBMIT = Place(
+    "submit and map",
+    _CALL - {"outputs"} | {"project", "priority", "labels", "keep"},
+    "use start or start_map, which create a job",
+)
+EXECUTOR = Place("an executor", SUBMIT.options | {"id", "on_failure"}, SUBMIT.remedy)
+START = Place("a started job", _CALL - {"output"} | _JOB)
+COMMAND = Place("a command", START.options - _PROCESS)
+STEP = Place(
+    "a task in a workflow", _CALL - {"inputs", "outputs", "output"}, "set it on the workflow instead, or remove it"
+)
+WORKFLOW = Place(
+    "a workflow",
+    _NEEDS | _FILES | _PROCESS | {"packages", "env"} | _JOB - {"max_failures"},
+    "set it on the tasks of the workflow instead; deadline limits the time of the whole workflow",
+)
+DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS))
+JOB_TYPE = Place("a long-running job", _RETRY | _NEEDS | _FILES | {"timeout"} | _JOB, is_retried=True)
+WORKER = Place("a worker", _RETRY | _NEEDS, is_retried=True)
+
+
+def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str) -> dict[str, Any]:
+    """Check options, and return those that are not None.
+
+    The values are returned as a job file would have them: paths and exception types become strings, timedeltas become
+    seconds, and tuples become lists. Follow-ups are not changed; they are checked when the job is built.
+
+    Args:
+        key_of: Returns the name of an option as the user wrote it, for errors.
+
+    Raises:
+        TypeError: There is no option with one of the names.
+        InvalidArgument: An option has an invalid value, or does not apply to the place.
+    """
+    given = {}
+    for name, value in options.items():
+        if name not in KINDS:
+            raise TypeError(f"unexpected keyword argument {name!r}; {_suggest(name, sorted(place.options))}")
+        if value is None:
+            continue
+        key = key_of(name)
+        is_always_true = name == "output" and value == "log"
+        if name not in place.options and not is_always_true:
+            remedy = _REMEDIES.get(name, place.remedy)
+            raise InvalidArgument(f"{key}: does not apply to {place.name}; {remedy}")
+        if name == "env" and not isinstance(value, Mapping):
+            raise InvalidArgument(f"{key} = {show(value)}: must map variables to values; packages go into `packages`")
+        if name == "packages" and isinstance(value, os.PathLike):
+            value = os.path.abspath(os.path.expanduser(value))  # a string without a slash would be a name
+        if name not in FOLLOW_UPS:
+            value = plain(value)
+            check_type(key, value, KINDS[name].type)
+            KINDS[name].parse(value, key)
+        given[name] = value
+    _check_together(given, place, key_of)
+    return given
+
+
+_REMEDIES = {
+    "output": "the output is in the logs of the job",
+    **dict.fromkeys(SCHEDULE_KINDS, "deploy the workflow or the job file to run it on a schedule"),
+}
+
+
+def _suggest(name: str, known: Sequence[str]) -> str:
+    if near := difflib.get_close_matches(name, known, n=2):
+        return f"did you mean {' or '.join(near)}?"
+    return f"the names are {', '.join(known)}"
+
+
+def plain(value: Any) -> Any:
+    """Convert a Python object to the types of TOML and JSON. Containers are copied, so later changes have no effect."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, type) and issubclass(value, BaseException):
+        return f"{value.__module__}:{value.__qualname__}"
+    if isinstance(value, list | tuple | set | frozenset):
+        return [plain(entry) for entry in value]
+    if isinstance(value, Mapping):
+        return {name: plain(entry) for name, entry in value.items()}
+    return value
+
+
+def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[str], str]) -> None:
+    if "retry_on" in given and "retries" not in given and not place.is_retried:
+        raise InvalidArgument(f"{key_of('retry_on')}: has no effect alone; add retries = 3, for example")
+    if "backoff" in given and "backoff_max" in given and parsed(given, "backoff") > parsed(given, "backoff_max"):
+        raise InvalidArgument(
+            f"{key_of('backoff_max')} = {show(given['backoff_max'])}: must be at least as long as backoff, which is "
+            f"{show(given['backoff'])}"
+        )
+    for name in _AMOUNTS:
+        if name in given and name in given.get("resources", ()):
+            raise InvalidArgument(f"{key_of(name)}: is also set in resources; remove one of them")
+
+
+# ---- the conversion
+
+
+def parsed(given: Mapping[str, Any], name: str) -> Any:
+    """Return the value of a checked option in the types and units of the job model."""
+    return KINDS[name].parse(given[name], name)
+
+
+_AMOUNTS = ("cpu", "memory", "gpu")
+#: the options that become one field of a group, and that field
+_GROUP_FIELDS = {
+    "timeout": "timeout_ms",
+    "grace": "grace_ms",
+    "selectors": "selectors",
+    "placement": "placement",
+    "ulimits": "limits",
+    "env": "env",
+    "secrets": "secrets",
+    "outputs": "outputs",
+    "setup": "setup",
+    "concurrency": "concurrency",
+    "keep_warm": "keep_warm_ms",
+    "isolated": "isolated",
+}
+
+
+def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str | None) -> GroupSpec:
+    """Return a group with the call options among `given`, which `check_options` has returned.
+
+    Args:
+        directory: Absolute path to which relative paths refer; None if the job comes from another machine.
+
+    Raises:
+        InvalidArgument: `packages` is invalid.
+    """
+    fields = {field: parsed(given, name) for name, field in _GROUP_FIELDS.items() if name in given}
+    if not _RETRY.isdisjoint(given):
+        fields["retry"] = retry_policy(given).with_defaults(group.retry)
+    if not given.keys().isdisjoint((*_AMOUNTS, "resources")):
+        fields["resources"] = _resources(group, given)
+    if "packages" in given:
+        fields["packages"] = parse_packages(given["packages"], directory)
+    if "working_dir" in given or "inputs" in given:
+        fields["files"] = _files(group.files, given, directory)
+    if "outputs" in given:
+        fields["directory"] = ""
+    return replace(group, **fields)
+
+
+def retry_policy(given: Mapping[str, Any]) -> RetryPolicy:
+    """Convert the checked options for retries. Fields without an option are not set."""
+    fields: dict[str, Any] = {}
+    if "retries" in given:
+        fields["attempts"] = given["retries"] + 1  # UNLIMITED_RETRIES becomes 0, which is unlimited in the model
+    if "retry_on" in given:
+        fields["retry_on"] = parsed(given, "retry_on")
+    for name in ("backoff", "backoff_max"):
+        if name in given:
+            fields[f"{name}_s"] = parsed(given, name) / 1_000
+    return RetryPolicy(**fields)
+
+
+def _resources(group: GroupSpec, given: Mapping[str, Any]) -> dict[str, int]:
+    amounts = dict(group.resources)
+    if "resources" in given:
+        amounts |= parsed(given, "resources")
+    amounts |= {name: parsed(given, name) for name in _AMOUNTS if name in given}
+    return {name: amounts[name] for name in sorted(amounts) if amounts[name]}
+
+
+def _files(files: Files | None, given: Mapping[str, Any], directory: str | None) -> Files | None:
+    if directory == "":
+        raise InvalidArgument("the current directory was removed, so no files can be sent; change to another")
+    empty = Files(directory or "", is_sent=directory is None)
+    files = files or empty
+    if "working_dir" in given:
+        path = given["working_dir"]
+        if path:
+            path = os.path.normpath(os.path.join(directory or "/", os.path.expanduser(path)))
+        files = replace(files, working_dir=path)
+    if "inputs" in given:
+        entries = msgspec.convert(given["inputs"], KINDS["inputs"].type)
+        patterns = tuple(entry for entry in entries if isinstance(entry, str))
+        groups = tuple(OutputsOf(entry.group, entry.same_index) for entry in entries if not isinstance(entry, str))
+        files = replace(files, inputs=patterns, outputs_of=groups)
+    if files == empty:
+        return None
+    return files
