@@ -53,6 +53,7 @@ __all__ = [
     "FailedPrecondition",
     "Finding",
     "FollowUpInfo",
+    "Future",
     "GroupProgress",
     "Handle",
     "HoldInfo",
@@ -104,7 +105,6 @@ __all__ = [
     "TokenInfo",
     "Unauthenticated",
     "Unavailable",
-    "Workers",
     "Workflow",
     "__version__",
     "as_completed",
@@ -117,7 +117,6 @@ __all__ = [
     "sleep",
     "task",
     "wait",
-    "workers",
     "workflow",
 ]
 
@@ -126,6 +125,7 @@ _WITHOUT_CLIENT = {
     "Limits": "tiflow.spec.model",
     "PlacementPolicy": "tiflow.spec.model",
     "RetryPolicy": "tiflow.spec.model",
+    "Future": "tiflow.python.future",
     "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",
     "task": "tiflow.sdk.task",

@@ -9,7 +9,6 @@ from typing import Any, TypeAlias
 
 from tiflow.python import reducers, script
 from tiflow.python.pickler import BoundedPickler
-from tiflow.python.running import run
 
 COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer has created what is larger
 
@@ -17,17 +16,6 @@ COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer
 Snapshot: TypeAlias = dict[str, tuple[Any, bytes | None]]
 
 _COMPARED_BY_IDENTITY = (*script.DEFINED, ModuleType, *reducers.LOCAL)
-
-_object: Any = None  #: of `tiflow.workers`; a worker process serves only one job
-
-
-def make_object(kind: Callable[..., object], args: tuple[Any, ...]) -> None:
-    global _object
-    _object = run(kind, *args)
-
-
-def call_method(name: str, /, *args: Any, **kwargs: Any) -> Any:
-    return getattr(_object, name)(*args, **kwargs)
 
 
 def initialize(function: Callable[..., object], args: tuple[Any, ...]) -> None:
