@@ -9,12 +9,6 @@ from tiflow.client.admin.audit import AuditLines
 from tiflow.client.files import FileList, TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
-from tiflow.client.options import (
-    FollowUp,
-    JobOptions,
-    PoolOptions,
-    TaskOptions,
-)
 from tiflow.client.results import Result
 from tiflow.client.shipping.refs import Handle
 from tiflow.client.workflows.deployment import DeployedFunction
@@ -25,6 +19,7 @@ from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
 from tiflow.spec.model import (
     JobSpec,
 )
+from tiflow.spec.options import FollowUp, Options
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.views.diagnosis import Diagnosis
 from tiflow.views.events import ClusterEvent
@@ -107,7 +102,7 @@ class Client:
         """Store a durable job with its code in the cluster, as a schedule with the name of the function."""
     async def function(self, name: str) -> DeployedFunction:
         """Return a deployed workflow by its name, for callers that do not have its code."""
-    async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
+    async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[Options]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value."""
     def map(
         self,
@@ -115,7 +110,7 @@ class Client:
         items: Iterable[Any],
         /,
         *more: Iterable[Any],
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> AsyncGenerator[T]:
         """Yield the values of `function` for the items in order, like the built-in `map`."""
     async def run_python(
@@ -124,7 +119,7 @@ class Client:
         items: Iterable[Any],
         *,
         path: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None = None,
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a task for each item that calls `function(item)` on an executor."""
     async def run_command(
@@ -137,7 +132,7 @@ class Client:
         cwd: str | os.PathLike[str] = "",
         result: str = "",
         stdin: str | bytes | os.PathLike[str] | None = None,
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a program `count` times, or once for each item."""
     async def run_job(
@@ -146,10 +141,10 @@ class Client:
         config: Mapping[str, Any] | None = None,
         *,
         path: Sequence[str | os.PathLike[str]] = (),
-        **options: Unpack[JobOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a long-running job of a job type (see `tiflow.framework`)."""
-    async def executor(self, **options: Unpack[PoolOptions]) -> Pool:
+    async def executor(self, **options: Unpack[Options]) -> Pool:
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster."""
     async def job(self, id: str) -> JobHandle:
         """Return a handle for a job of the current project, or with `PROJECT:ID` of any. Raises NotFound."""

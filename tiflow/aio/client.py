@@ -11,10 +11,10 @@ from typing import Any, ClassVar, Self
 from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
+from tiflow.base.arguments import check_type
 from tiflow.client import checkpoints, client, handle, schedules
 from tiflow.client.admin import audit, projects, secrets, tokens
 from tiflow.client.calls.pool import PoolExecutor
-from tiflow.client.options import check_type
 from tiflow.errors import OutcomeUnknown
 from tiflow.python import reducers
 

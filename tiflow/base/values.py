@@ -15,7 +15,7 @@ OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
-def parse_duration_ms(text: str, key: str, minimum_ms: int = 1, maximum_ms: int = 86_400_000) -> int:
+def parse_duration_ms(text: object, key: str, minimum_ms: int = 1, maximum_ms: int = 86_400_000) -> int:
     """Parse a duration such as `500ms`, `5s`, `1.5m`, `2h` or `7d` into milliseconds."""
     match = re.fullmatch(r"(\d{1,12}(?:\.\d{1,6})?)\s*(ms|s|m|h|d)", text.strip()) if isinstance(text, str) else None
     if match is None:
@@ -44,10 +44,10 @@ def duration_ms(value: Any, key: str, minimum_ms: int = 0, maximum_ms: int = 86_
         raise InvalidArgument(
             f"{key} = {show(value)}: must be between {show_duration(minimum_ms)} and {show_duration(maximum_ms)}"
         )
-    return round(value * 1_000)
+    return round(float(value) * 1_000)
 
 
-SIZE_UNITS = {"": 1, "B": 1} | {
+SIZE_UNITS: dict[str, int] = {"": 1, "B": 1} | {
     f"{prefix}{unit}": base ** (power + 1)
     for power, prefix in enumerate("KMGT")
     for unit, base in (("iB", 1_024), ("i", 1_024), ("B", 1_000))
@@ -56,7 +56,11 @@ SIZE_UNITS = {"": 1, "B": 1} | {
 
 def parse_bytes(text: str, key: str, minimum: int = 1, maximum: int = 1 << 50) -> int:
     """Parse a size such as `512MiB`, `1.5GiB` or `4096` into bytes."""
-    match = re.fullmatch(r"(\d{1,16}(?:\.\d{1,6})?)\s*([KMGT](?:iB|i|B)|B|)", text.strip()) if isinstance(text, str) else None
+    match = (
+        re.fullmatch(r"(\d{1,16}(?:\.\d{1,6})?)\s*([KMGT](?:iB|i|B)|B|)", text.strip())
+        if isinstance(text, str)
+        else None
+    )
     if match is None:
         raise InvalidArgument(
             f'{key} = {show(text)}: is not a size; write a number and a unit, for example "512MiB" or "2GiB"'

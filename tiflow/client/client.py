@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 from msgspec.structs import replace
 
 from tiflow.base import ids
+from tiflow.base.arguments import check_type
 from tiflow.base.clock import SystemClock
 from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_addresses
@@ -22,32 +23,21 @@ from tiflow.client.admin.tokens import Tokens
 from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
-from tiflow.client.options import (
-    FollowUp,
-    JobOptions,
-    PoolOptions,
-    TaskOptions,
-    check_type,
-    checked,
-    group_spec,
-    in_project,
-    job_spec,
-    outputs,
-    with_follow_ups,
-)
 from tiflow.client.schedules import Schedules
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
+from tiflow.python.specs import group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import find_saved_ca
-from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.names import project_in
+from tiflow.spec.options import COMMAND, JOB_TYPE, START, FollowUp, Options, check_options
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
 from tiflow.views.records import Deployment, JobInfo
@@ -214,7 +204,7 @@ class Client(JobMethods):
             from_job: Id of a long-running job of the same type that has ended. The new job starts with a copy of its
                 checkpoints.
             project: Replaces the project of `spec`. Default: `Client.project`, if `spec` has the project "default".
-            on_failure: Replaces that of `spec`; see `CommonOptions`.
+            on_failure: Replaces that of `spec`; see `Options`.
             on_success: The same.
 
         Returns:
@@ -230,7 +220,7 @@ class Client(JobMethods):
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
-        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
+        spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         spec = sources.with_items(in_project(spec, project, self.project))
         return self._ship_and_submit(spec, self._new_upload(spec.project), from_job)
 
@@ -340,7 +330,7 @@ class Client(JobMethods):
         check_type("name", name, str)
         return DeployedFunction(self, name)
 
-    def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
+    def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[Options]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value.
 
         Example::
@@ -350,7 +340,7 @@ class Client(JobMethods):
         Args:
             function: The function. Use `functools.partial` to pass keyword arguments to it.
             args: Its arguments.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Raises:
             TaskFailed: The function failed in its last attempt, or the job was canceled.
@@ -364,7 +354,7 @@ class Client(JobMethods):
         items: Iterable[Any],
         /,
         *more: Iterable[Any],
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> Generator[T, None, None]:
         """Yield the values of `function` for the items in order, like the built-in `map`.
 
@@ -378,7 +368,7 @@ class Client(JobMethods):
             function: The function.
             items: Its first argument for each call.
             more: Its further arguments. The shortest iterable determines the number of calls.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Raises:
             TaskFailed: A call failed in its last attempt, or was canceled. The values before it were yielded.
@@ -390,7 +380,7 @@ class Client(JobMethods):
         return self._call_each(function, zip(items, *more, strict=False), options)
 
     def _call_each(
-        self, function: Callable[..., T], rows: Iterable[tuple[Any, ...]], options: TaskOptions
+        self, function: Callable[..., T], rows: Iterable[tuple[Any, ...]], options: Options
     ) -> Generator[T, None, None]:
         if not callable(function):
             raise InvalidArgument(f"function = {function!r:.80}: must be a function; run_python also accepts a name")
@@ -405,7 +395,7 @@ class Client(JobMethods):
         items: Iterable[Any],
         *,
         path: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None = None,
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a task for each item that calls `function(item)` on an executor.
 
@@ -423,7 +413,7 @@ class Client(JobMethods):
             items: Arguments for the calls. They and the return values can be of any type that can be pickled.
             path: Directories to put in front of `sys.path` on the executors. Default: those from which this
                 process imports, with installed packages as a last resort; for a name, the current directory.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Returns:
             A handle for the job. Without items, the job is succeeded at once.
@@ -433,7 +423,7 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
         """
-        given = checked(options, TaskOptions)
+        given = check_options(options, START)
         if not (callable(function) or isinstance(function, str)):
             raise InvalidArgument(f'function = {function!r}: must be a function, or its name as "module:name"')
         if isinstance(path, str | os.PathLike):
@@ -452,11 +442,10 @@ class Client(JobMethods):
         *,
         count: int | None = None,
         items: Iterable[Any] | None = None,
-        env_vars: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] = "",
         result: str = "",
         stdin: str | bytes | os.PathLike[str] | None = None,
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a program `count` times, or once for each item.
 
@@ -478,7 +467,7 @@ class Client(JobMethods):
                 tasks have no result.
             stdin: What each task reads: text, bytes, or the `pathlib.Path` of a file on this machine. `{index}` and
                 `{item}` are replaced in text and in the path. Default: nothing.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Returns:
             A handle for the job.
@@ -488,9 +477,7 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
         """
-        given = checked(options, TaskOptions)
-        variables = parse_variables(given.get("env"), env_vars, "env_vars")
-        check_type("env" if env_vars is None else "env_vars", variables, dict[str, str])
+        given = check_options(options, COMMAND)
         check_type("count", count, int | None)
         if not isinstance(cwd, str | os.PathLike):
             raise InvalidArgument(f"cwd = {cwd!r}: must be a path")
@@ -502,9 +489,7 @@ class Client(JobMethods):
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
         work = job_file.command(argv, os.fspath(cwd), result, submission.current_directory())
         submission.check_imported()
-        if stdin is not None:
-            given["stdin"] = stdin
-        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks, env=dict(variables))
+        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks, stdin=stdin)
 
     def _upload_for(self, options: dict[str, Any]) -> "Upload":
         return self._new_upload(self._project_for(options) or DEFAULT_PROJECT)
@@ -513,8 +498,7 @@ class Client(JobMethods):
         return options.get("project") or project_in(str(options.get("id", "")), self.project)
 
     def _run_tasks(self, work: Work, options: dict[str, Any], upload: "Upload", **fields: Any) -> JobHandle:
-        name = options.get("name", "main")
-        group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
+        group = group_spec("main", work, options, **fields, directory=submission.current_directory())
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
             self._has_same_python = submission.usable_slots(self._masters, group.selectors) > 0
         return self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
@@ -525,7 +509,7 @@ class Client(JobMethods):
         config: Mapping[str, Any] | None = None,
         *,
         path: Sequence[str | os.PathLike[str]] = (),
-        **options: Unpack[JobOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a long-running job of a job type (see `tiflow.framework`).
 
@@ -539,7 +523,7 @@ class Client(JobMethods):
             type: Name of the job type. Executors that have it installed have a label `job-type.NAME`.
             config: Configuration for the job type. It is checked here if the type is installed on this machine.
             path: Directories to put in front of `sys.path` of the job master and the workers.
-            options: See `JobOptions`. Options for tasks, such as `resources`, apply only to the job master.
+            options: See `Options`. Options for tasks, such as `resources`, apply only to the job master.
 
         Returns:
             A handle for the job.
@@ -549,13 +533,13 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
         """
-        given = checked(options, JobOptions)
+        given = check_options(options, JOB_TYPE)
         work = master_work(type, config or {}, tuple(absolute(entry) for entry in path))
         group = group_spec(MASTER_GROUP, work, given)
         group = replace(group, selectors=(*group.selectors, advertised(type)))
         return self.submit(job_spec((group,), given, open=True), project=given.get("project", ""))
 
-    def executor(self, **options: Unpack[PoolOptions]) -> "PoolExecutor":
+    def executor(self, **options: Any) -> "PoolExecutor":
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster.
 
         Example::
@@ -564,7 +548,7 @@ class Client(JobMethods):
                 print(list(pool.map(len, ["a", "bb"])))
 
         Args:
-            options: See `PoolOptions`.
+            options: See `Options`.
 
         Raises:
             InvalidArgument: An option is invalid. The message names the option, its value and the remedy.

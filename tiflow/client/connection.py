@@ -11,8 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, TypeVar
 
+from tiflow.base.arguments import check_type
 from tiflow.base.systems import after_fork
 from tiflow.base.values import parse_address
 from tiflow.client.calls.pool import PoolExecutor
@@ -25,7 +26,6 @@ from tiflow.client.client import Client
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.display import notebook
 from tiflow.client.local_cluster import local_cluster
-from tiflow.client.options import PoolOptions, check_type
 from tiflow.client.shipping.refs import Handle
 from tiflow.client.submission import check_imported, current_directory
 from tiflow.client.target import CREDENTIAL_VARIABLES, choose
@@ -64,7 +64,7 @@ class Cluster:
     def _send(
         self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Sequence[Arguments]
     ) -> list[Any]:
-        """Submit calls to the pool for this function and these `PoolOptions`, and return their futures."""
+        """Submit calls to the pool for this function and these `Options`, and return their futures."""
         options = {"labels": {"function": name_of(function)[:60]}, **options}
         key = repr((sorted(options.items()), current_directory(), sys.path))  # a pool keeps these two as they were
         with self._lock:
@@ -77,7 +77,7 @@ class Cluster:
                 self._pools.pop(next(iter(self._pools))).shutdown(wait=False)
             return pool._job.submit(function, arguments)
 
-    def executor(self, **options: Unpack[PoolOptions]) -> PoolExecutor:
+    def executor(self, **options: Any) -> PoolExecutor:
         """Return a new pool, as `Client.executor` does, that ends with this connection."""
         with self._lock:
             is_callback = threading.current_thread().name.startswith(THREAD_NAME)

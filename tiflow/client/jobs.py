@@ -14,6 +14,7 @@ from msgspec import json
 from msgspec.structs import replace
 
 from tiflow.base import ids
+from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import ClusterMethods
 from tiflow.client.checkpoints import Checkpoints
@@ -23,7 +24,6 @@ from tiflow.client.fetch import Fetcher, Kept
 from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.options import check_type, in_project
 from tiflow.client.results import Collector, Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed, Unavailable
 from tiflow.python.encoding import decode_plain
@@ -31,6 +31,7 @@ from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.failures import describe
+from tiflow.spec.job_file import in_project
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, decode_results
 from tiflow.spec.parse import master_work
 from tiflow.spec.update import master_of

@@ -1,6 +1,5 @@
 """The public names of `tiflow`, which loads this module when one of them is first used."""
 
-from tiflow.client.calls.call_options import CallOptions as CallOptions
 from tiflow.client.calls.pool import PoolExecutor as PoolExecutor
 from tiflow.client.calls.pool_job import BrokenPool as BrokenPool
 from tiflow.client.client import Client as Client
@@ -11,9 +10,6 @@ from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
 from tiflow.client.job_list import JobList as JobList
 from tiflow.client.logs import LogChunk as LogChunk
-from tiflow.client.options import JobOptions as JobOptions
-from tiflow.client.options import PoolOptions as PoolOptions
-from tiflow.client.options import TaskOptions as TaskOptions
 from tiflow.client.results import Result as Result
 from tiflow.client.shipping.refs import Handle as Handle
 from tiflow.errors import AlreadyExists as AlreadyExists
@@ -38,7 +34,6 @@ from tiflow.sdk.task import task as task
 from tiflow.sdk.waiting import as_completed as as_completed
 from tiflow.sdk.waiting import gather as gather
 from tiflow.sdk.waiting import wait as wait
-from tiflow.sdk.workflow import DurableOptions as DurableOptions
 from tiflow.sdk.workflow import Workflow as Workflow
 from tiflow.sdk.workflow import signal as signal
 from tiflow.sdk.workflow import sleep as sleep
@@ -49,9 +44,6 @@ from tiflow.security.principal import Principal as Principal
 from tiflow.security.tokens import TokenInfo as TokenInfo
 from tiflow.spec.job_file import load_job as load_job
 from tiflow.spec.model import JobSpec as JobSpec
-from tiflow.spec.model import Limits as Limits
-from tiflow.spec.model import PlacementPolicy as PlacementPolicy
-from tiflow.spec.model import RetryPolicy as RetryPolicy
 from tiflow.views.attempts import Attempt as Attempt
 from tiflow.views.attempts import ErrorGroup as ErrorGroup
 from tiflow.views.attempts import JobErrors as JobErrors

@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from tiflow.base import ids
+from tiflow.base.arguments import check_type
 from tiflow.base.clock import Clock
 from tiflow.base.startup import Deferred
-from tiflow.client.options import FollowUp, check_type, in_project, with_follow_ups
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.job_file import in_project, with_options
 from tiflow.spec.model import JobSpec
+from tiflow.spec.options import FollowUp
 from tiflow.views.records import ScheduleInfo
 
 if TYPE_CHECKING:
@@ -95,7 +97,7 @@ class Schedules:
         """
         check_type("name", name, str)
         check_type("spec", spec, JobSpec)
-        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
+        spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         request = api.CreateSchedule(
             name=name,
             spec=in_project(structs.replace(spec, id=name), project, self._project),
@@ -143,7 +145,7 @@ class Schedules:
         if spec is None:
             return self._masters.call(request)
         check_type("spec", spec, JobSpec)
-        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
+        spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         with shipping.shipped(spec, self._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
             return self._masters.call(structs.replace(request, job=spec))
 

@@ -7,12 +7,12 @@ from typing import Any
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
+from tiflow.base.arguments import check_type
 from tiflow.errors import InvalidArgument
-from tiflow.framework.port import GRACE_S_MAX, MASTER_GROUP, WORKERS_MAX, About
+from tiflow.framework.port import MASTER_GROUP, WORKERS_MAX, About
 from tiflow.framework.workers import WorkerSpec
 from tiflow.spec.items import items_encode
-from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, RetryPolicy, advertised
-from tiflow.base.arguments import check_type
+from tiflow.spec.model import Framework, GroupSpec, advertised
 from tiflow.spec.options import WORKER, check_options, with_call_options
 from tiflow.spec.record import share_defaults
 from tiflow.spec.validate import check_group, check_size

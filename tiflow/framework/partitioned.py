@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.framework.declarations import options_of
 from tiflow.framework.member import Final, JobMaster, Worker
 from tiflow.framework.port import CHECKPOINT_BYTES_MAX, GRACE_S_MAX, WORKERS_MAX, StopReason
 from tiflow.framework.workers import DEFAULT_KIND, WorkerSpec, WorkerView
 from tiflow.spec.failures import cut, describe, traceback_of
-from tiflow.framework.declarations import options_of
 from tiflow.spec.options import retry_policy
 
 if TYPE_CHECKING:

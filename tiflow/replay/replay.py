@@ -37,7 +37,7 @@ from tiflow.spec.steps import (
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
-_LOCAL_OPTIONS = frozenset({"retry", "priority", "project", "output", "max_workers"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "concurrency"})
 
 
 class _Unsent(Struct):
@@ -108,7 +108,7 @@ class Replay:
         """Begin a call in a task of its own. It is sent when the function waits for anything."""
         spec = self._next(CALL, function, args, kwargs)
         before: tuple[int, ...] = ()
-        if most := options.get("max_workers"):
+        if most := options.get("concurrency"):
             earlier = self._limited.setdefault((function, repr(options)), [])
             before = (earlier[-most],) if len(earlier) >= most else ()
             earlier.append(spec.number)

@@ -8,13 +8,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.client.options import JobOptions, PoolOptions, checked, group_spec, job_spec
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, pickler
+from tiflow.python.specs import group_spec
 from tiflow.replay.data import Arguments
 from tiflow.sdk.workflow import Workflow, as_job
 from tiflow.spec.items import items_encode
+from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
+from tiflow.spec.options import STEP, WORKFLOW, check_options
 
 NAME_CHARS_MAX = 60
 
@@ -37,8 +39,8 @@ def work_of(master: GroupSpec, function: Callable[..., Any]) -> Python:
 
 
 def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
-    """Return a group without tasks. `options`: `PoolOptions`. Raises InvalidArgument."""
-    return _group(master, replace(work, code=b""), checked(options, PoolOptions))  # the leader adds the code
+    """Return a group without tasks. `options`: `Options`. Raises InvalidArgument."""
+    return _group(master, replace(work, code=b""), check_options(options, STEP))  # the leader adds the code
 
 
 def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
@@ -49,7 +51,7 @@ def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> Group
 
 
 def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any], item: Arguments) -> JobSpec:
-    """`options`: `JobOptions`. Raises InvalidArgument, and the errors of pickling."""
+    """`options`: `Options`. Raises InvalidArgument, and the errors of pickling."""
     given = with_jobs(options, lambda job: child(master, job._function, job._job_options(), Arguments()))
     given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
     return job_spec(
@@ -58,9 +60,9 @@ def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str,
 
 
 def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Workflow[..., Any]], JobSpec]) -> dict[str, Any]:
-    """Check `JobOptions`, and replace the functions in `on_failure` and `on_success` by their specs."""
+    """Check `Options`, and replace the functions in `on_failure` and `on_success` by their specs."""
     jobs = {key: job for key in ("on_failure", "on_success") if (job := as_job(options.get(key)))}
-    return checked({**options, **{key: spec_of(job) for key, job in jobs.items()}}, JobOptions)
+    return check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
 
 
 def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
@@ -70,7 +72,7 @@ def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> Group
         raise InvalidArgument(f"working_dir of {work.function}: steps get the files of their job; give it to that")
     if packages is not None and packages.file:
         if os.path.basename(packages.file) != os.path.basename(master.packages.file if master.packages else ""):
-            raise InvalidArgument(f"env of {work.function}: give this file to the job, or list the packages")
+            raise InvalidArgument(f"packages of {work.function}: give this file to the job, or list the packages")
         packages = master.packages
     roles = ("value", "pack", "file", *["packages"] * (packages == master.packages))
     return replace(

@@ -4,9 +4,9 @@ import inspect
 from collections.abc import Iterable
 from typing import Any, cast
 
-from tiflow.client.calls.call_options import pool_options, retry_on_of
 from tiflow.python import running
 from tiflow.python.runner import Arguments, Function, Runner, callable_of, workflow_runner
+from tiflow.spec.options import STEP, check_options
 
 
 def current_runner() -> Runner:
@@ -25,6 +25,12 @@ def replay_runner() -> Runner | None:
     return workflow_runner.get()
 
 
+def retry_on_of(options: Any) -> Any:
+    if not options.get("retries"):
+        return ()
+    return options.get("retry_on", Exception)
+
+
 class _Steps:
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         options = function.explicit_options
@@ -34,10 +40,10 @@ class _Steps:
                 return self.submit(function, [(args, kwargs)])[0].result()
 
             return result()
-        given = pool_options(options) if options else {}
+        given = check_options(options, STEP)
         return running.job.call(callable_of(function), given, retry_on_of(options), args, kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         options = function.explicit_options
-        given = pool_options(options)
+        given = check_options(options, STEP)
         return [running.job.submit(callable_of(function), given, retry_on_of(options), *call) for call in calls]

@@ -6,10 +6,10 @@ from collections.abc import Callable, Coroutine, Iterable
 from concurrent import futures as standard
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from tiflow.client.calls.call_options import CallOptions, pool_options
 from tiflow.python.future import Future
 from tiflow.python.runner import Function, Runner
 from tiflow.sdk.runners import current_runner, replay_runner
+from tiflow.spec.options import TASK, Options, check_options
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -26,9 +26,9 @@ class Task(Function, Generic[P, R]):
 
     __slots__ = ()
 
-    def __init__(self, function: Callable[P, R] | str, options: CallOptions) -> None:
+    def __init__(self, function: Callable[P, R] | str, options: Options) -> None:
         super().__init__(function, options)
-        pool_options({**self.explicit_options, **options})  # reports mistakes at the line that has them
+        check_options({**self.explicit_options, **options}, TASK)  # reports mistakes at the line that has them
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function in this process, without its options. In a workflow, the call is a recorded step."""
@@ -97,7 +97,7 @@ class Task(Function, Generic[P, R]):
         _check_iterables("start_map", iterables)
         return self._runner().start_map(self, iterables, kwargs)
 
-    def options(self, **options: Unpack[CallOptions]) -> Self:
+    def options(self, **options: Unpack[Options]) -> Self:
         """Return the same function with other options, as in ``fetch.options(priority=90).submit(url)``.
 
         None restores the default of an option.
@@ -138,12 +138,12 @@ class _Decorator(Protocol):
 
 
 @overload
-def task(function: str, /, **options: Unpack[CallOptions]) -> Task[..., Any]: ...
+def task(function: str, /, **options: Unpack[Options]) -> Task[..., Any]: ...
 @overload
-def task(function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Task[P, R]: ...
+def task(function: Callable[P, R], /, **options: Unpack[Options]) -> Task[P, R]: ...
 @overload
-def task(**options: Unpack[CallOptions]) -> _Decorator: ...
-def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[CallOptions]) -> Any:
+def task(**options: Unpack[Options]) -> _Decorator: ...
+def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[Options]) -> Any:
     """Turn a function into a `Task`, which can run on the cluster. Calling it still runs it in this process.
 
     Example::

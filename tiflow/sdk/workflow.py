@@ -2,19 +2,17 @@
 
 import functools
 import inspect
-import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
 from tiflow.base.values import parse_duration_ms
-from tiflow.client.calls.call_options import pool_options
-from tiflow.client.options import FollowUp, check_name
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
-from tiflow.spec.model import Limits, Millis
+from tiflow.spec.model import Millis
+from tiflow.spec.options import DEPLOY, Options, check_options
 from tiflow.spec.steps import NAME_CHARS_MAX, WAIT_MS_MAX
 
 if TYPE_CHECKING:
@@ -24,33 +22,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 SCHEDULE_OPTIONS = ("cron", "timezone", "overlap", "missed")
-_OWN_OPTIONS = ("id", "labels", "on_failure", "on_success")
-
-
-class DurableOptions(TypedDict, total=False):
-    """Options of `tiflow.workflow` and `Workflow.options`. Each one is optional, and None restores its default."""
-
-    id: str | None  #: job id, by which it gets signals; a second job with it is refused. By default a generated one
-    cron: str | None  #: when it starts after `tiflow deploy`; with the next four as in `Schedules.create`
-    timezone: str | None
-    overlap: str | None
-    missed: str | None
-    timeout: float | str | None  #: time limit for the whole job, in seconds or as in ``"2h"``; at most 30 days
-    #: as in `CommonOptions`, or another function of `tiflow.workflow`; if that has a parameter, it gets the event
-    on_failure: FollowUp | Callable[..., Any] | None
-    on_success: FollowUp | Callable[..., Any] | None  #: the same for a job that has finished
-    labels: Mapping[str, str] | None  #: as in `CommonOptions`, like the following ones
-    priority: int | None
-    project: str | None
-    secrets: Mapping[str, str] | None  #: its steps get them, too, like the next two
-    env: Sequence[str] | str | os.PathLike[str] | None
-    working_dir: str | os.PathLike[str] | None
-    cpu: float | None  #: as in `CallOptions`, like the following ones; for the process of the function only
-    memory: int | str | None
-    gpu: int | None
-    resources: Mapping[str, float | str] | None
-    selectors: Sequence[str] | None
-    limits: Limits | None
 
 
 class Workflow(Generic[P, T]):
@@ -59,9 +30,7 @@ class Workflow(Generic[P, T]):
     def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
         self._function = function
         self._options = {name: value for name, value in options.items() if value is not None}
-        for name in options:
-            check_name(name, DurableOptions.__annotations__)
-        self._job_options()  # reports mistakes at the line that has them
+        check_options(options, DEPLOY)  # reports mistakes at the line that has them
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run the function in this process. Options have no effect. In another job, it takes steps for that one."""
@@ -82,24 +51,20 @@ class Workflow(Generic[P, T]):
             raise FailedPrecondition("only a workflow can submit another workflow; use `start`")
         return running.job.start(self._function, self._job_options(), args, kwargs)
 
-    def options(self, **options: Unpack[DurableOptions]) -> "Workflow[P, T]":
+    def options(self, **options: Unpack[Options]) -> "Workflow[P, T]":
         """Return the same function with other options, as in ``order.options(id="order-42").start(42)``."""
         return Workflow(self._function, self._options | options)
 
     def _job_options(self) -> dict[str, Any]:
-        """Return `JobOptions`."""
-        own = {name: value for name, value in self._options.items() if name in _OWN_OPTIONS}
-        given = pool_options({n: value for n, value in self._options.items() if n not in (*own, *SCHEDULE_OPTIONS)})
-        if "timeout_s" in given:
-            given["job_timeout_s"] = given.pop("timeout_s")
-        return given | own
+        """Return `Options`."""
+        return {name: value for name, value in self._options.items() if name not in SCHEDULE_OPTIONS}
 
 
 @overload
-def workflow(function: Callable[P, T], /, **options: Unpack[DurableOptions]) -> Workflow[P, T]: ...
+def workflow(function: Callable[P, T], /, **options: Unpack[Options]) -> Workflow[P, T]: ...
 @overload
-def workflow(**options: Unpack[DurableOptions]) -> Callable[[Callable[P, T]], Workflow[P, T]]: ...
-def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[DurableOptions]) -> Any:
+def workflow(**options: Unpack[Options]) -> Callable[[Callable[P, T]], Workflow[P, T]]: ...
+def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Options]) -> Any:
     """Make a function a `Workflow`. Calling it still runs it here.
 
     The cluster records the outcome of each task that the job calls or submits. After a crash or a wait, the function
@@ -118,7 +83,7 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Du
 
     Args:
         function: A function without `async` and `yield`. Other decorators belong below this one.
-        options: See `DurableOptions`.
+        options: See `Options`.
 
     Raises:
         TypeError: There is no such option.

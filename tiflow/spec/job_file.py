@@ -116,6 +116,7 @@ _JOB_FIELDS = {
     "deadline": "job_timeout_ms",
     "expires": "queue_timeout_ms",
     "max_failures": "max_failures",
+    "keep": "keep_ms",
 }
 
 
@@ -245,7 +246,7 @@ def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:
 def _follow_up(value: Any, key: str, directory: Path | None, priority: int, depth: int) -> JobSpec | None:
     """Convert the value of `on_failure` or `on_success`.
 
-    The follow-up inherits the priority of the first job. With a higher one, a receiver that hangs could take all slots.
+    The follow-up inherits the priority of the first job. With a higher one, a hanging receiver could take all slots.
     """
     if isinstance(value, JobSpec):
         return value

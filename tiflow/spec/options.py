@@ -22,6 +22,7 @@ from tiflow.spec.model import (
     ATTEMPTS_MAX,
     DAY_MS,
     GRACE_MS_MAX,
+    KEEP_MS_MAX,
     TASKS_PER_JOB_MAX,
     TIMEOUT_MS_MAX,
     Files,
@@ -74,14 +75,16 @@ class Options(TypedDict, total=False):
     #: a list such as ``["numpy==2.*"]``, a requirements file, pyproject.toml, uv.lock, or the path or name of an
     #: environment on the executors. By default, calls use the packages of the executor or of the calling task
     packages: Sequence[str] | Path | None
-    #: environment variables. The executor replaces ``$NAME`` and ``${NAME}`` by its own variables, and ``$$`` by ``$``
+    #: environment variables. ``$NAME`` and ``${NAME}`` are variables of the executor, and ``$$`` is a dollar
     env: Mapping[str, str] | None
     secrets: Mapping[str, str] | None  #: environment variables with secret values, such as ``{"DB": "payroll/db"}``
     #: directory to send, without the files that .gitignore lists. Calls run in a copy of it and import from there
     working_dir: Path | None
     inputs: Sequence[Path] | None  #: patterns of further files to send, such as ``["data/*.csv", "{item}"]``
     outputs: Sequence[str] | None  #: patterns of files to keep with the job. Each call starts in an empty directory
-    output: Literal["show", "log"] | None  #: whether submitted calls print their output in this process, or only log it
+    output: (
+        Literal["show", "log"] | None
+    )  #: whether submitted calls print their output in this process, or only log it
     setup: str | None  #: ``"module:function"`` that each worker process calls once, before it imports your code
     concurrency: int | None  #: maximum number of calls that run at the same time, within one job or one connection
     keep_warm: Duration | None  #: how long an idle worker process waits for the next call; 10 minutes by default
@@ -220,6 +223,7 @@ JOB_KINDS = {
     "deadline": _duration(1),
     "expires": _duration(1),
     "max_failures": _number(0, TASKS_PER_JOB_MAX),
+    "keep": _duration(0, KEEP_MS_MAX),
     "on_failure": _FOLLOW_UP,
     "on_success": _FOLLOW_UP,
 }
@@ -323,7 +327,7 @@ def _suggest(name: str, known: Sequence[str]) -> str:
 
 
 def plain(value: Any) -> Any:
-    """Convert a Python object to the types of TOML and JSON. Containers are copied, so later changes have no effect."""
+    """Convert a Python object to the types of TOML and JSON. Containers are copied."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, os.PathLike):

@@ -63,7 +63,7 @@ class Times(Struct, frozen=True):
 
 class ScheduleSettings(Parameters, frozen=True):
     cron: str
-    job: JobFile  # type: ignore[valid-type]
+    job: JobFile
     timezone: str = "UTC"
     overlap: Literal["skip", "allow", "replace"] = "skip"
     missed: Literal["skip", "run-once"] = "skip"

@@ -14,8 +14,8 @@ import pytest
 
 import tiflow
 from tests.support.cluster import REPOSITORY, Cluster, eventually
-from tiflow.client.options import job_spec
 from tiflow.exec.worker import webhook
+from tiflow.spec.job_file import job_spec
 
 
 class Receiver(ThreadingHTTPServer):

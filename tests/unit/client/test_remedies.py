@@ -4,6 +4,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from tiflow.spec.env_option import parse_env
 
 from tiflow.client import options
 from tiflow.client.calls.pool_output import ShownOutput
@@ -12,7 +13,6 @@ from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.package_files import read_package_files
 from tiflow.errors import InvalidArgument
 from tiflow.exec.prepare.envs.build import _reason
-from tiflow.spec.env_option import parse_env
 from tiflow.spec.model import Command
 
 LOCK = """

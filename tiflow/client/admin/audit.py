@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 
-from tiflow.client.options import check_type
+from tiflow.base.arguments import check_type
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel

@@ -6,8 +6,8 @@ from contextlib import closing
 
 from msgspec.structs import replace
 
+from tiflow.base.arguments import check_type
 from tiflow.base.values import split_commas
-from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.race import race

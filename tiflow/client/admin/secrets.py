@@ -1,6 +1,6 @@
 """Management of the secrets of jobs: `client.secrets`."""
 
-from tiflow.client.options import check_type
+from tiflow.base.arguments import check_type
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel

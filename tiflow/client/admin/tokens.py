@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-from tiflow.client.options import check_type
+from tiflow.base.arguments import check_type
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel

@@ -19,7 +19,6 @@ from tiflow.base.systems import after_fork
 from tiflow.client.calls.pool_future import PoolFuture
 from tiflow.client.calls.pool_job import BrokenPool, PoolJob
 from tiflow.client.display import notebook
-from tiflow.client.options import PoolOptions, checked, group_spec, job_spec, milliseconds
 from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship
@@ -27,14 +26,17 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls, versions
+from tiflow.python.specs import group_spec
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.items import items_encode
+from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
+from tiflow.spec.options import EXECUTOR, Options, check_options
 from tiflow.spec.paths import absolute
 from tiflow.spec.validate import check_group
 
-__all__ = ["BrokenPool", "PoolExecutor", "PoolOptions", "TaskFailed"]
+__all__ = ["BrokenPool", "PoolExecutor", "TaskFailed"]
 
 CLIENT_TTL_S = 30.0
 FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
@@ -72,25 +74,31 @@ class PoolExecutor(Executor):
         executors: ExecutorChannels,
         blobs: Blobs,
         new_id: str,
-        **options: Unpack[PoolOptions],
+        *,
+        max_workers: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        path: Any = None,
+        client_ttl_s: float = CLIENT_TTL_S,
+        **options: Unpack[Options],
     ) -> None:
         """Submit the job of the pool. Use `Client.executor` instead, which has the same options and errors."""
         check_imported()
-        given = checked(options, PoolOptions)
-        ttl_ms = milliseconds(given, "client_ttl_s", CLIENT_TTL_S)
+        given = check_options(options, EXECUTOR)
+        ttl_ms = round(client_ttl_s * 1_000)
         if not 1_000 <= ttl_ms <= CLIENT_TTL_MS_MAX:
             raise InvalidArgument(
                 f"client_ttl_s = {ttl_ms / 1_000:g}: must be between 1 and {CLIENT_TTL_MS_MAX // 1_000}"
             )
         spec = job_spec((), {"id": new_id, **given}, open=True, client_ttl_ms=ttl_ms)
         output = given.get("output", "show")
-        if output not in ("show", "log"):
-            raise InvalidArgument(f'output = {output!r}: must be "show" or "log"')
-        max_workers = given.get("max_workers")
+        max_workers = given.pop("concurrency", max_workers)
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         upload = Upload(blobs, spec.project)
-        template = ship(_template(given, upload), upload)
+        template = ship(
+            _template(given | {"path": path, "initializer": initializer, "initargs": initargs}, upload), upload
+        )
         any_call = Call(functions=(b"any",), path=template.work.path)  # type: ignore[union-attr]
         check_group(replace(template, work=any_call, items=items_encode([None])))
         slots = usable_slots(masters, template.selectors)

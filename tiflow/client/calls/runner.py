@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
-from tiflow.client.calls.call_options import pool_options, retry_on_of
 from tiflow.errors import FailedPrecondition
 from tiflow.python.calls import call_with_retries
 from tiflow.python.runner import Arguments, Function, callable_of
+from tiflow.spec.options import SUBMIT, check_options
 
 
 class ClusterRunner:
@@ -22,9 +22,9 @@ class ClusterRunner:
         return function.run_here(*args, **kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        sent, options = callable_of(function), pool_options(function.explicit_options)
-        if retry_on := retry_on_of(function.explicit_options):
-            sent = functools.partial(call_with_retries, sent, retry_on)
+        sent, options = callable_of(function), check_options(function.explicit_options, SUBMIT)
+        if options.get("retries"):
+            sent = functools.partial(call_with_retries, sent, function.explicit_options.get("retry_on", Exception))
         if isinstance(calls, Sequence):
             return self._send(sent, options, calls)
         futures = []

@@ -15,15 +15,16 @@ from tiflow.base import terminal
 from tiflow.client import submission
 from tiflow.client.client import Client
 from tiflow.client.handle import JobHandle
-from tiflow.client.options import group_spec, in_project, job_spec
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, last_resort, pickler, running, versions
 from tiflow.python.reducers import MAIN_NAMES, without_script_directory
+from tiflow.python.specs import group_spec
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments, job_arguments
 from tiflow.sdk.workflow import Workflow
 from tiflow.spec.failures import describe
+from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
 
 CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master

@@ -5,11 +5,11 @@ from collections.abc import Coroutine
 from typing import Any
 
 from msgspec import Struct, convert, structs, to_builtins
+from msgspec.structs import replace
 
 from tiflow.framework import Final, JobMaster, Worker, WorkerSpec, WorkerView
 from tiflow.job_types.fake import watch
 from tiflow.job_types.fake.config import FakeConfig
-from msgspec.structs import replace
 
 WAIT_S = 2.0  #: how long the source waits for a change before it responds
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.1, 1.0
@@ -134,9 +134,9 @@ class Fake(JobMaster):
         settings = FakeConfig.of(self.config)
         config = {key: value for key, value in self.config.items() if key != "worker-count"}
         # injected errors must neither make a worker fail for good nor slow its restarts down
-        worker = WorkerSpec(retries=-1, backoff=RETRY_S, backoff_max=RETRY_S if settings.inject_error_s else None)
+        spec = WorkerSpec(retries=-1, backoff=RETRY_S, backoff_max=RETRY_S if settings.inject_error_s else None)
         numbers = range(settings.worker_count)
-        await self.set_workers({f"worker-{n}": replace(worker, config=config | {"number": n}) for n in numbers})
+        await self.set_workers({f"worker-{n}": replace(spec, config=config | {"number": n}) for n in numbers})
         await _run_with_helpers([self._report_periodically()], self.workers_ended())
         for worker in self.workers.values():  # `on_failed` may have been called in an earlier attempt
             if worker.state != "succeeded":

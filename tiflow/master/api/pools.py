@@ -7,7 +7,6 @@ from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.sessions.session import preparations
 from tiflow.rpc import api
-from tiflow.spec.model import DEFAULT_RETRY
 from tiflow.sched.apply.pools import revoked_ranges
 from tiflow.sched.state.commands import (
     AddGroup,
@@ -16,6 +15,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Group, Job, job_state
 from tiflow.security.principal import Caller
+from tiflow.spec.model import DEFAULT_RETRY
 from tiflow.views.records import (
     PoolInfo,
 )

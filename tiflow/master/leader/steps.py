@@ -186,7 +186,7 @@ class StepRequests:
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
         """A child has the code of its parent."""
         version = {key: value for key, value in parent.labels.items() if key == "version"}
-        return with_retry_policy(replace(child, labels=version | child.labels), self._retry)
+        return with_retry_policy(replace(child, labels=version | child.labels), DEFAULT_RETRY)
 
     async def _linger(self, placement: Placement, request: StepRequest) -> bool:
         """Wait for the end of a step for a while, and then suspend the job. Return whether it goes on."""

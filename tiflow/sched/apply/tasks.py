@@ -270,8 +270,8 @@ def backoff_ms(policy: RetryPolicy, uid: int, index: int, attempt: int, failures
     """Return how long a task waits before its next attempt.
 
     The time grows by the multiplier of the policy with each failure. A jitter adds up to 10 %, within the limit of
-    the policy, to spread the retries of tasks that failed together. The jitter comes from a hash, because all replicas
-    must compute the same value.
+    the policy, to spread the retries of tasks that failed together. The jitter comes from a hash, because all
+    replicas must compute the same value.
     """
     jitter = crc32(b"%d/%d/%d" % (uid, index, attempt)) % 1_001
     wait_ms = policy.backoff_after_s(failures) * (10_000 + jitter) / 10
