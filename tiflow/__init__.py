@@ -17,9 +17,9 @@ Example::
     def square(x):
         return x * x
 
-    with tiflow.cluster() as cluster:
+    with tiflow.connect() as client:
         print(tiflow.gather(square.map(range(10))))
-        cluster.client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
+        client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
@@ -37,7 +37,6 @@ __all__ = [
     "AuditLine",
     "BrokenPool",
     "Client",
-    "Cluster",
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
@@ -79,6 +78,7 @@ __all__ = [
     "Problem",
     "ProjectInfo",
     "Rejected",
+    "RemoteError",
     "ResourceExhausted",
     "Result",
     "RunInfo",
@@ -100,7 +100,7 @@ __all__ = [
     "Workflow",
     "__version__",
     "as_completed",
-    "cluster",
+    "connect",
     "current",
     "gather",
     "load_job",
@@ -121,7 +121,7 @@ _WITHOUT_CLIENT = {
     **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.sdk.waiting"),
     **dict.fromkeys(("Workflow", "workflow", "sleep", "signal"), "tiflow.sdk.workflow"),
     **dict.fromkeys(("CurrentStep", "current"), "tiflow.replay.perform"),
-    **dict.fromkeys(("TaskFailed", "TiflowError"), "tiflow.errors"),
+    **dict.fromkeys(("RemoteError", "TaskFailed", "TiflowError"), "tiflow.errors"),
     **dict.fromkeys(("FailedPrecondition", "InvalidArgument", "NotFound"), "tiflow.errors"),
     **dict.fromkeys(("OutcomeUnknown", "ResourceExhausted", "Unavailable"), "tiflow.errors"),
     "JobInfo": "tiflow.views.records",

@@ -14,21 +14,15 @@ def current_runner() -> Runner:
     runner = replay_runner()
     if runner is not None:
         return runner
-    from tiflow.client.connection import current  # most worker processes never need the client
+    from tiflow.client.connect import current_client  # most worker processes never need the client
 
-    return current().runner
+    return current_client()._calls.runner
 
 
 def replay_runner() -> Runner | None:
     if running.job is not None:
         return cast("Runner", _Steps())
     return workflow_runner.get()
-
-
-def retry_on_of(options: Any) -> Any:
-    if not options.get("retries"):
-        return ()
-    return options.get("retry_on", Exception)
 
 
 class _Steps:
@@ -41,9 +35,9 @@ class _Steps:
 
             return result()
         given = check_options(options, STEP)
-        return running.job.call(callable_of(function), given, retry_on_of(options), args, kwargs)
+        return running.job.call(callable_of(function), given, args, kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         options = function.explicit_options
         given = check_options(options, STEP)
-        return [running.job.submit(callable_of(function), given, retry_on_of(options), *call) for call in calls]
+        return [running.job.submit(callable_of(function), given, *call) for call in calls]

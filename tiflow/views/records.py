@@ -103,6 +103,7 @@ class Explanation(Struct, frozen=True):
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
     signal: str = ""  #: name of the signal for which a durable job waits; "" if it waits for something else
+    has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
 
     @property
     def awaits_step(self) -> bool:
@@ -218,6 +219,7 @@ class Ended(Struct, frozen=True):
     row: int = 0  #: position among the ends of the job
     address: str = ""  #: address from which the executor serves large results; "" if it is gone
     results: bytes = b""  #: msgpack array of a `model.Result` for each task; b"" if they have none
+    exception: bytes = b""  #: the `model.Result` with what each of them has raised; b"" for other ends
 
 
 class Placed(Struct, frozen=True):

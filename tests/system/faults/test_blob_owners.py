@@ -4,14 +4,10 @@ import shutil
 import subprocess
 from collections.abc import Callable
 
-import pytest
-
 import tiflow
 from tests.support import stores
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.test_blob_faults import CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
-
-pytestmark = pytest.mark.usefixtures("small_code")
 
 NewCluster = Callable[..., Cluster]
 
@@ -98,7 +94,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
         gate.stat()
         return bytes(2 * size)
 
-    with tiflow.cluster():
+    with tiflow.connect():
         order.options(id="order").start()
     assert client.wait("order", timeout_s=LONG_S).state == "failed"
     other = client.run_python(len, [DATA]).id

@@ -19,11 +19,12 @@ from tiflow.base.systems import after_fork
 from tiflow.client.calls.pool_future import PoolFuture
 from tiflow.client.calls.pool_job import BrokenPool, PoolJob
 from tiflow.client.display import notebook
+from tiflow.client.shipping import program
 from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
+from tiflow.client.submission import check_imported, current_directory, usable_slots
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls, versions
 from tiflow.python.specs import group_spec
@@ -31,7 +32,7 @@ from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.items import items_encode
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
+from tiflow.spec.model import CLIENT_TTL_MS_MAX, GroupSpec, Python
 from tiflow.spec.options import EXECUTOR, Options, check_options
 from tiflow.spec.paths import absolute
 from tiflow.spec.validate import check_group
@@ -63,7 +64,7 @@ class PoolExecutor(Executor):
 
     Example::
 
-        with tiflow.Client("ip0:10240,ip1:10240,ip2:10240").executor() as pool:
+        with tiflow.connect("ip0:10240,ip1:10240,ip2:10240").executor() as pool:
             for size in pool.map(os.path.getsize, paths, chunksize=100):
                 print(size)
     """
@@ -99,7 +100,7 @@ class PoolExecutor(Executor):
         template = ship(
             _template(given | {"path": path, "initializer": initializer, "initargs": initargs}, upload), upload
         )
-        any_call = Call(functions=(b"any",), path=template.work.path)  # type: ignore[union-attr]
+        any_call = Python("a:b", template.work.path, attached=True)  # type: ignore[union-attr]
         check_group(replace(template, work=any_call, items=items_encode([None])))
         slots = usable_slots(masters, template.selectors)
         upload.flush()
@@ -201,9 +202,10 @@ def _template(options: Mapping[str, Any], upload: Upload) -> GroupSpec:
         path = [path]
     attachments = Attachments()
     initializer = _initializer(options.get("initializer"), options.get("initargs", ()), Packer(upload))
-    work = Call(
-        functions=(),
-        path=tuple(import_path() if path is None else [absolute(entry) for entry in path]),
+    work = Python(
+        function="",
+        attached=True,
+        path=tuple(program.import_path() if path is None else [absolute(entry) for entry in path]),
         python=versions.PYTHON,
         cloudpickle=calls.CLOUDPICKLE,
         initializer=attachments.encode(initializer),

@@ -1,13 +1,11 @@
 """The runner outside of workflows."""
 
-import functools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
 from tiflow.errors import FailedPrecondition
-from tiflow.python.calls import call_with_retries
 from tiflow.python.runner import Arguments, Function, callable_of
 from tiflow.spec.options import SUBMIT, check_options
 
@@ -23,8 +21,6 @@ class ClusterRunner:
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         sent, options = callable_of(function), check_options(function.explicit_options, SUBMIT)
-        if options.get("retries"):
-            sent = functools.partial(call_with_retries, sent, function.explicit_options.get("retry_on", Exception))
         if isinstance(calls, Sequence):
             return self._send(sent, options, calls)
         futures = []
