@@ -20,6 +20,7 @@ from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.options import retry_policy
 from tiflow.spec.steps import (
     ANY,
     BEGIN_MAX,
@@ -84,7 +85,7 @@ class Replay:
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
-        retry = options.get("retry")
+        retry = retry_policy(options)
         if retry is not None and not retry.allows_retry(1):
             retry = None
         began_s = time.monotonic()
