@@ -36,8 +36,11 @@ __all__ = [
     "AuditCheck",
     "AuditLine",
     "BrokenPool",
+<<<<<<< HEAD
     "CallOptions",
     "Canceled",
+=======
+>>>>>>> main
     "Client",
     "ClusterEvent",
     "ClusterInfo",
@@ -46,7 +49,6 @@ __all__ = [
     "Dashboard",
     "Deployment",
     "Diagnosis",
-    "DurableOptions",
     "ErrorGroup",
     "ExecutorInfo",
     "Explanation",
@@ -66,11 +68,9 @@ __all__ = [
     "JobHandle",
     "JobInfo",
     "JobList",
-    "JobOptions",
     "JobSpec",
     "JobSteps",
     "JobStory",
-    "Limits",
     "LogChunk",
     "MasterInfo",
     "MemberInfo",
@@ -79,9 +79,7 @@ __all__ = [
     "OutcomeUnknown",
     "PermissionDenied",
     "PlacedTask",
-    "PlacementPolicy",
     "PoolExecutor",
-    "PoolOptions",
     "Principal",
     "Problem",
     "ProjectInfo",
@@ -89,7 +87,6 @@ __all__ = [
     "RemoteError",
     "ResourceExhausted",
     "Result",
-    "RetryPolicy",
     "RunInfo",
     "ScheduleInfo",
     "SecretInfo",
@@ -99,7 +96,6 @@ __all__ = [
     "TaskFailed",
     "TaskFile",
     "TaskInfo",
-    "TaskOptions",
     "TaskStep",
     "TaskStopped",
     "TiflowError",
@@ -124,9 +120,6 @@ __all__ = [
 
 #: names that tasks and job masters use; they are loaded without the client
 _WITHOUT_CLIENT = {
-    "Limits": "tiflow.spec.model",
-    "PlacementPolicy": "tiflow.spec.model",
-    "RetryPolicy": "tiflow.spec.model",
     "Future": "tiflow.python.future",
     "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",

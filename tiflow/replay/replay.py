@@ -20,6 +20,7 @@ from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.options import retry_policy
 from tiflow.spec.steps import (
     ANY,
     BEGIN_MAX,
@@ -38,7 +39,7 @@ from tiflow.spec.steps import (
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
-_LOCAL_OPTIONS = frozenset({"retry", "priority", "project", "output", "max_workers"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "concurrency"})
 
 
 class _Unsent(Struct):
@@ -84,7 +85,7 @@ class Replay:
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
-        retry = options.get("retry")
+        retry = retry_policy(options)
         if retry is not None and not retry.allows_retry(1):
             retry = None
         began_s = time.monotonic()
@@ -112,7 +113,7 @@ class Replay:
         """Begin a call in a task of its own. It is sent when the function waits for anything."""
         spec = self._next(CALL, function, args, kwargs)
         before: tuple[int, ...] = ()
-        if most := options.get("max_workers"):
+        if most := options.get("concurrency"):
             earlier = self._limited.setdefault((function, repr(options)), [])
             before = (earlier[-most],) if len(earlier) >= most else ()
             earlier.append(spec.number)

@@ -5,11 +5,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
+<<<<<<< HEAD
 from tiflow.client import starting
 from tiflow.client.calls.call_options import pool_options
 from tiflow.client.connection import Connection
+=======
+>>>>>>> main
 from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import Arguments, Function, callable_of
+from tiflow.spec.options import SUBMIT, check_options
 
 
 class ClusterRunner:
@@ -23,7 +27,7 @@ class ClusterRunner:
         return function.run_here(*args, **kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        sent, options = callable_of(function), pool_options(function.explicit_options)
+        sent, options = callable_of(function), check_options(function.explicit_options, SUBMIT)
         if isinstance(calls, Sequence):
             return self._send(sent, options, calls)
         futures = []

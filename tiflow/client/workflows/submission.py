@@ -11,16 +11,17 @@ from msgspec.structs import replace
 from tiflow.client import submission
 from tiflow.client.client import Client
 from tiflow.client.handle import JobHandle
-from tiflow.client.options import group_spec, in_project, job_spec
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, pickler, running, versions
 from tiflow.python.reducers import without_script_directory
+from tiflow.python.specs import group_spec
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments, job_arguments
 from tiflow.sdk.workflow import Workflow
 from tiflow.spec.failures import describe
+from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
 
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
