@@ -85,7 +85,7 @@ class Replay:
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
-        retry = retry_policy(options)
+        retry: Any = retry_policy(options)
         if retry is not None and not retry.allows_retry(1):
             retry = None
         began_s = time.monotonic()

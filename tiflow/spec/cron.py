@@ -116,7 +116,7 @@ class _Times:
     def __init__(self, cron: str, timezone: str) -> None:
         self._zone = _zone(timezone)
         self._line = line = _parse(cron)
-        self._is_daily = len(cron.split()) == 5 and not any(field.startswith("*") for field in line.parts[1:3])
+        self._is_daily = len(cron.split()) == 5 and not any(field.startswith(("*", "?")) for field in line.parts[1:3])
         self._hours, self._minutes, self._seconds = sorted(line.hours), sorted(line.minutes), sorted(line.seconds)
         self._indexes = range(len(line.hours) * len(line.minutes) * len(line.seconds))  #: of the times of a day
         self._days_of: dict[tuple[int, int], list[int]] = {}  #: matching days by first weekday and length of a month
@@ -188,7 +188,8 @@ def _parse(cron: str) -> "CronSim":
     if len(cron) > CRON_CHARS_MAX:
         raise InvalidArgument(f"cron: must have at most {CRON_CHARS_MAX} characters, got {len(cron)}")
     try:
-        return CronSim(cron, datetime.fromtimestamp(0, UTC))
+        # `?`, from Quartz, means any day
+        return CronSim(re.sub(r"(?<=\s)\?(?!\S)", "*", cron), datetime.fromtimestamp(0, UTC))
     except (CronSimError, ValueError, AssertionError) as error:
         raise InvalidArgument(
             f'cron = "{cron}": {str(error).lower() or "cannot be read"}; write MINUTE HOUR DAY MONTH WEEKDAY, for '

@@ -5,12 +5,13 @@ it. Quoting cannot prevent that, because the right quotes depend on the context.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 REMEDY = """pass it as an argument, as in ["sh", "-c", 'wc -l "$1"', "sh", "{item}"]"""
 
 _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index)\}")  # ${item} is a variable of the shell
+_VARIABLE = re.compile(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^{}]*\})")
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
 #: as in `bash -o pipefail` and `python -W error`
 _takes_value = re.compile(r"[-+][a-zA-Z]*[oO]|-[WX]|--rcfile|--init-file").fullmatch
@@ -25,6 +26,29 @@ _INTERPRETERS = (
 def fill(template: str, item: str, index: int) -> str:
     """Replace the placeholders in a single pass, so that "{index}" in an item stays as it is."""
     return _PLACEHOLDER.sub(lambda match: item if match[1] == "item" else str(index), template)
+
+
+def expand(key: str, template: str, variables: Mapping[str, str], fill: Callable[[str], str] = str) -> str:
+    """Replace `$NAME`, `${NAME}` and `$$` in the value of the variable `key` of the option `env`.
+
+    `fill` is applied to the text between them, so neither an item nor the value of a variable is expanded again.
+
+    Raises:
+        ValueError: A variable is not set.
+    """
+    parts = _VARIABLE.split(template)
+    for position, part in enumerate(parts):
+        name = part.strip("{}")
+        if position % 2 == 0:
+            parts[position] = fill(part)
+        elif name in variables:
+            parts[position] = variables[name]
+        elif part != "$":
+            raise ValueError(
+                f"env.{key}: ${part:.80} is not set on this executor; secrets and other variables of env cannot be "
+                "used here, and $$ is a dollar sign"
+            )
+    return "".join(parts)
 
 
 def has_any(template: str) -> bool:

@@ -19,7 +19,7 @@ _set_option = click.option(
     "sets",
     multiple=True,
     metavar="KEY=VALUE",
-    help="Override a key of the job file: attempts=5, env.MODE=fast, group.NAME.count=2. "
+    help="Override a key of the job file: retries=5, env.MODE=fast, group.NAME.count=2. "
     "VALUE is TOML, or else a string. May be repeated.",
 )
 _ITEMS = ("items", "items-glob", "items-file")
@@ -85,7 +85,7 @@ def errors_name(file: str) -> Iterator[None]:
 def _apply(tree: dict[str, Any], setting: str) -> None:
     key, equals, text = setting.partition("=")
     if not equals or not re.fullmatch(rf"(?:{_PART})(?:\.(?:{_PART}))*", key.strip()):
-        raise InvalidArgument(f"--set {setting}: must be KEY=VALUE, for example attempts=5 or resources.cpu=2")
+        raise InvalidArgument(f"--set {setting}: must be KEY=VALUE, for example retries=5 or resources.cpu=2")
     *parents, last = (part.strip('"') for part in re.findall(_PART, key))
     table: Any = tree
     for part in parents:
@@ -105,7 +105,7 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
             )
         for other in (*_ITEMS, "count"):  # they exclude each other
             table.pop(other, None)
-    is_text = parents[-1:] in (["env"], ["env-vars"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
+    is_text = parents[-1:] in (["env"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
     value = _value(text, setting)
     table[last] = text if is_text and not isinstance(value, str) else value
 

@@ -159,7 +159,7 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     """Change a long-running job to what FILE says.
 
     The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
-    and replaces workers as needed. The keys path, attempts, backoff, timeout, grace and [limits] may change, too.
+    and replaces workers as needed. The keys path, retries, backoff, timeout, grace and [ulimits] may change, too.
 
     \b
     Example: tiflow job update mirror mirror.toml

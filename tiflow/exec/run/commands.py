@@ -119,7 +119,7 @@ class CommandDriver(ProgramDriver[CommandProcess]):
         assignment, spec = run.assignment, run.assignment.spec
         assert isinstance(spec.work, Command)
         try:
-            argv, own_env, cwd = expand_command(run)
+            argv, own_env, cwd = expand_command(run, self._context.settings.env | self._variables(run))
         except CannotStart as error:
             return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
         command = CommandProcess(self._context, self._new_token("c"), run, has_result=bool(spec.work.result))
@@ -192,8 +192,9 @@ class CannotStart(Exception):
     """The task does not describe a valid command; a retry would not help."""
 
 
-def expand_command(run: Run) -> tuple[list[str], dict[str, str], str]:
-    """Return argv, env and cwd of a command, with `{index}` and `{item}` replaced. Raises CannotStart."""
+def expand_command(run: Run, variables: dict[str, str]) -> tuple[list[str], dict[str, str], str]:
+    """Return argv, env and cwd of a command, with `{index}` and `{item}` replaced. The values of env may
+    refer to `variables`. Raises CannotStart."""
     work, env = run.assignment.spec.work, run.assignment.spec.env
     assert isinstance(work, Command)
     try:
@@ -214,4 +215,8 @@ def expand_command(run: Run) -> tuple[list[str], dict[str, str], str]:
     def fill(template: str) -> str:
         return placeholders.fill(template, text, run.start)
 
-    return [fill(arg) for arg in work.argv], {k: fill(v) for k, v in env.items()}, fill(work.cwd)
+    try:
+        env = {name: placeholders.expand(name, value, variables, fill) for name, value in env.items()}
+    except ValueError as error:
+        raise CannotStart(str(error)) from None
+    return [fill(arg) for arg in work.argv], env, fill(work.cwd)

@@ -170,9 +170,9 @@ def expire_job(draft: Draft, command: ExpireJob) -> str:
     if job is None:
         return ""
     if 0 < job.deadline_at_ms <= now_ms:
-        failure = f"timed out after {job.spec.job_timeout_ms} ms (job-timeout)"
+        failure = f"timed out after {job.spec.job_timeout_ms} ms (deadline)"
     elif 0 < job.queue_deadline_at_ms <= now_ms:
-        failure = f"timed out after {job.spec.queue_timeout_ms} ms without a placed task (queue-timeout)"
+        failure = f"timed out after {job.spec.queue_timeout_ms} ms without a placed task (expires)"
     else:
         return ""
     close_job(draft, replace(job, failure=failure))

@@ -122,7 +122,7 @@ def first_places(
         if group.held or not group.count or not candidates.fits(demand):
             continue
         runs = _Runs(iter([(0, group.count, 1)]))
-        count, found = runs.available(group.count), list[Preference]()
+        count, found = runs.available(_room_in(group_spec(job, group), group)), list[Preference]()
         if attachments := group_spec(job, group).attachments:
             count = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
             found = preferences(holders, job.spec.project, attachments, [range(count)])
@@ -365,10 +365,17 @@ class _GroupTasks:
         self.shares: dict[str, tuple[Executor, int]] = {}  #: by executor uid: number of tasks
         self.allocated = 0
         self.demand = demand
+        self.siblings = [self]  #: all parts of the group in this plan; lost tasks are planned apart
+
+    def planned(self) -> int:
+        """Return the number of tasks of the whole group in this plan."""
+        return sum(tasks.allocated for tasks in self.siblings)
 
     def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
         """Allocate room for up to `quota` more tasks. Return their number."""
-        if backlog and not self.depth:
+        if self.spec.concurrency:
+            quota = min(quota, _room_in(self.spec, self.group) - self.planned())
+        if quota <= 0 or (backlog and not self.depth):
             return 0
         if backlog and self.demand.constraint.depth != self.depth:
             self.demand.constraint = replace(self.demand.constraint, depth=self.depth)
@@ -419,6 +426,9 @@ class _JobTasks:
             if missing_secret(state, job, group, keys) or why_held_back(state, job):
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
+            if spec.concurrency and _room_in(spec, group) <= 0:
+                continue
+            first = len(self._groups)
             if spec.files is not None and recomputed_input(job, group, state.groups):
                 continue
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
@@ -430,6 +440,8 @@ class _JobTasks:
             self._groups.append(
                 _GroupTasks(spec, group, demand, _waiting_runs(state, group, now_ms), group_depth, size, near)
             )
+            for tasks in self._groups[first:] if spec.concurrency else ():
+                tasks.siblings = self._groups[first:]
         self._running = sum(group.running - group.blocked for group in state.groups_of(job))
         self.depth = max((tasks.depth for tasks in self._groups), default=0)
 
@@ -453,6 +465,8 @@ class _JobTasks:
     def slot_demands(self) -> Iterator[tuple[Demand, int]]:
         """Yield the demands of groups that cannot use a backlog, and how many of their tasks wait for a slot."""
         for tasks in self._groups:
+            if tasks.spec.concurrency and tasks.planned() >= _room_in(tasks.spec, tasks.group):
+                continue
             if not tasks.depth and (left := tasks.runs.available(tasks.allocated + 1) - tasks.allocated):
                 yield tasks.demand, max(left, tasks.group.fresh - tasks.allocated)
 
@@ -460,6 +474,13 @@ class _JobTasks:
         for tasks in self._groups:
             for executor, share in (*tasks.near, *tasks.shares.values()):
                 yield from _places(self._state, tasks.group, executor, tasks.runs, share)
+
+
+def _room_in(spec: GroupSpec, group: Group) -> int:
+    """Return how many more tasks of a group may be placed. Tasks in a backlog count towards its `concurrency`."""
+    if not spec.concurrency:
+        return group.count
+    return min(group.count, spec.concurrency - group.running)
 
 
 def _places(state: State, group: Group, executor: Executor, runs: "_Runs", count: int) -> Iterator[Place]:
