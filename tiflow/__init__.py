@@ -36,11 +36,7 @@ __all__ = [
     "AuditCheck",
     "AuditLine",
     "BrokenPool",
-<<<<<<< HEAD
-    "CallOptions",
     "Canceled",
-=======
->>>>>>> main
     "Client",
     "ClusterEvent",
     "ClusterInfo",

@@ -535,12 +535,12 @@ class Client(JobMethods):
 
     @overload
     def start(
-        self, spec: Spec | None = ..., *, from_job: str = ..., dry_run: Literal[True], **options: Unpack[JobOptions]
+        self, spec: Spec | None = ..., *, from_job: str = ..., dry_run: Literal[True], **options: Unpack[Options]
     ) -> JobInfo: ...
     @overload
-    def start(self, spec: Spec | None = ..., *, from_job: str = ..., **options: Unpack[JobOptions]) -> Job[Any]: ...
+    def start(self, spec: Spec | None = ..., *, from_job: str = ..., **options: Unpack[Options]) -> Job[Any]: ...
     def start(
-        self, spec: Spec | None = None, *, from_job: str = "", dry_run: bool = False, **options: Unpack[JobOptions]
+        self, spec: Spec | None = None, *, from_job: str = "", dry_run: bool = False, **options: Unpack[Options]
     ) -> Job[Any] | JobInfo:
         """Start a job from a job file.
 
@@ -577,7 +577,7 @@ class Client(JobMethods):
         cwd: str | os.PathLike[str] = "",
         stdin: str | bytes | os.PathLike[str] | None = None,
         result: str = "",
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> Job[Any]:
         """Start a job that runs a program once, `count` times, or once for each item.
 

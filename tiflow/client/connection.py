@@ -24,11 +24,7 @@ from tiflow.base.clock import SystemClock
 from tiflow.base.systems import after_fork
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.contexts import Context
-<<<<<<< HEAD
 from tiflow.client.job_waiter import JobWaiter
-from tiflow.client.options import check_type
-=======
->>>>>>> main
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.rpc.own_task import own_task

@@ -22,13 +22,13 @@ from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.job_results import JobReader, Results
 from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.options import in_project
 from tiflow.client.results import Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from tiflow.python.future import Future
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
+from tiflow.spec.job_file import in_project
 from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
 from tiflow.spec.steps import NAME_CHARS_MAX

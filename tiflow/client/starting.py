@@ -9,29 +9,22 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.base import ids
+from tiflow.base.arguments import check_type
 from tiflow.client import submission
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.client.options import (
-    TaskOptions,
-    check_type,
-    checked,
-    group_spec,
-    in_project,
-    job_spec,
-    outputs,
-    with_follow_ups,
-)
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.python.specs import group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file, sources
-from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.names import project_in
+from tiflow.spec.options import COMMAND, START, check_options
 from tiflow.views.records import JobInfo
 
 
@@ -73,7 +66,7 @@ def _start_python(
     *,
     is_call: bool,
 ) -> Job[Any]:
-    given = checked(options, TaskOptions)
+    given = check_options(options, START)
     submission.check_imported()
     with upload_for(client, given) as upload:
         work, blocks, attachments = submission.python_work(function, items, None, upload)
@@ -92,9 +85,7 @@ def start_command(
     options: Mapping[str, Any],
 ) -> Job[Any]:
     """See `Client.command`."""
-    given = checked(options, TaskOptions)
-    variables = parse_variables(given.get("env"), None, "env")
-    check_type("env", variables, dict[str, str])
+    given = check_options(options, COMMAND)
     check_type("count", count, int | None)
     if not isinstance(cwd, str | os.PathLike):
         raise InvalidArgument(f"cwd = {cwd!r}: must be a path")
@@ -110,15 +101,12 @@ def start_command(
         count = 1
     work = job_file.command(argv, os.fspath(cwd), result, submission.current_directory())
     submission.check_imported()
-    if stdin is not None:
-        given["stdin"] = stdin
-    group = _group(work, given, count=count, items=blocks, env=dict(variables))
+    group = _group(work, given, count=count, items=blocks, stdin=stdin)
     return ship_and_submit(client, job_spec((group,), given), upload_for(client, given))
 
 
 def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:
-    name = options.get("name", "main")
-    return group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
+    return group_spec("main", work, options, **fields, directory=submission.current_directory())
 
 
 def start_spec(
@@ -129,9 +117,7 @@ def start_spec(
     check_type("from_job", from_job, str)
     if given is None and from_job:
         return _clone(client, from_job, options, dry_run=dry_run)
-    spec = _spec_of(given)
-    spec = with_follow_ups(spec, on_failure=options.get("on_failure"), on_success=options.get("on_success"))
-    spec = replace(spec, id=options.get("id") or spec.id)
+    spec = with_options(_spec_of(given), options)
     spec = sources.with_items(in_project(spec, options.get("project") or "", client.project))
     upload = client._new_upload(spec.project, dry_run=dry_run)
     if not dry_run:

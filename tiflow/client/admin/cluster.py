@@ -8,11 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
 from tiflow.base.values import split_commas
-<<<<<<< HEAD
 from tiflow.client.admin.audit import Audit
-from tiflow.client.options import check_type
-=======
->>>>>>> main
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.race import race

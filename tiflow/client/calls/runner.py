@@ -5,12 +5,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
-<<<<<<< HEAD
 from tiflow.client import starting
-from tiflow.client.calls.call_options import pool_options
 from tiflow.client.connection import Connection
-=======
->>>>>>> main
 from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import Arguments, Function, callable_of
 from tiflow.spec.options import SUBMIT, check_options
@@ -41,12 +37,10 @@ class ClusterRunner:
         return futures
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        options = pool_options(function.explicit_options)
-        return starting.start_call(self._client, function.target, args, kwargs, options)
+        return starting.start_call(self._client, function.target, args, kwargs, function.explicit_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
-        options = pool_options(function.explicit_options)
-        return starting.start_map(self._client, function.target, iterables, kwargs, options)
+        return starting.start_map(self._client, function.target, iterables, kwargs, function.explicit_options)
 
     def completed(
         self, futures: Sequence[standard.Future[Any]], timeout_s: float | None, *, needs_all: bool = False
