@@ -19,7 +19,6 @@ from tests.api.conftest import TENANT
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.client.display.progress_bar import ProgressBar
 
-ONCE = tiflow.RetryPolicy(attempts=1)
 ENDLESS = ["sh", "-c", "echo started; exec sleep 1000"]
 
 
@@ -59,7 +58,7 @@ async def test_the_same_scenario_runs_with_both_clients(cluster: Cluster, module
     assert (await get(job.wait(timeout_s=0))).state == "succeeded"
     assert (job.client, {job}) == (client, {await get(client.job(job.id))})
 
-    job = await get(client.run_command(["sh", "-c", "echo no; exit 3"], retry=ONCE))
+    job = await get(client.run_command(["sh", "-c", "echo no; exit 3"], retries=0))
     with pytest.raises(tiflow.TaskFailed, match="3"):
         await get(job.results())
     assert (await get(job.logs()))[0].data == b"no\n"
@@ -87,7 +86,7 @@ async def test_run_and_map_return_values_and_raise_failures(cluster: Cluster, mo
     assert await get(client.map(pow, range(300), [2] * 200)) == [n * n for n in range(200)]
     assert await get(client.map(abs, [])) == []
     with pytest.raises(tiflow.TaskFailed, match=r"task 1 .*ValueError"):
-        await get(client.map(int, "1x", retry=ONCE))
+        await get(client.map(int, "1x", retries=0))
     with pytest.raises(tiflow.InvalidArgument, match="function = 'math:sqrt'"):
         await get(client.run("math:sqrt", 4))
     await get(client.close())
@@ -98,7 +97,7 @@ async def test_jobs_are_yielded_as_they_end(cluster: Cluster, module: Any, get: 
     client = module.Client(cluster.master_addrs)
     step = next if module is tiflow else anext
     slow = await get(client.run_command(["true"], selectors=["missing"]))
-    failed = await get(client.run_command(["false"], retry=ONCE))
+    failed = await get(client.run_command(["false"], retries=0))
     jobs = client.as_completed([slow, failed, failed])
     assert await get(step(jobs)) is failed
     with pytest.raises(tiflow.OutcomeUnknown, match=f"job {slow.id} has not ended after 0.01 s"):
@@ -216,6 +215,6 @@ async def test_a_notebook_shows_progress_and_errors(client: tiflow.aio.Client, m
     shown = [""]
     output = SimpleNamespace(update=lambda view, raw: shown.append(view["text/html"]))
     monkeypatch.setitem(sys.modules, "IPython.display", SimpleNamespace(display=lambda view, **options: output))
-    (await client.run_python("builtins:int", ["1", "<script>"], retry=ONCE))._ipython_display_()
+    (await client.run_python("builtins:int", ["1", "<script>"], retries=0))._ipython_display_()
     await until(lambda: '<progress value="2" max="2">' in shown[-1])
     assert "&lt;script&gt;" in shown[-1]

@@ -11,10 +11,8 @@ import pytest
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, TaskFailed
-from tiflow.spec.model import RetryPolicy
 
 WORK = [str(REPOSITORY / "tests/support/work")]
-ONCE = RetryPolicy(attempts=1)
 
 
 def test_results_come_back_in_the_order_of_the_items(cluster: Cluster):
@@ -142,10 +140,9 @@ def test_the_output_of_a_function_is_in_its_log(cluster: Cluster):
 
 def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cluster):
     client = cluster.client()
-    retry = RetryPolicy(attempts=3, backoff_s=0.01)
 
-    again = client.run_python("marks:fail_until", [[2]], path=WORK, retry=retry)
-    never = client.run_python("marks:fail", ["x"], path=WORK, retry=retry)
+    again = client.run_python("marks:fail_until", [[2]], path=WORK, retries=2, backoff=0.01)
+    never = client.run_python("marks:fail", ["x"], path=WORK, retries=2, backoff=0.01)
 
     assert [result.value for result in again.results()] == [2]
     with pytest.raises(TaskFailed, match=f"task 0 of group main of job {never.id}: ValueError: no luck with x"):
@@ -158,7 +155,7 @@ def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cl
 
 
 def test_a_worker_process_that_dies_fails_only_its_own_task(cluster: Cluster):
-    job = cluster.client().run_python("marks:die", [0], path=WORK, retry=ONCE)
+    job = cluster.client().run_python("marks:die", [0], path=WORK, retries=0)
     others = cluster.client().run_python("marks:echo", range(50), path=WORK)
 
     assert "exit code 3" in next(job.results(outcomes=True)).error
@@ -188,8 +185,8 @@ def test_a_missing_function_is_not_retried(cluster: Cluster):
 
 def test_a_task_that_times_out_fails(cluster: Cluster):
     client = cluster.client()
-    python = client.run_python("marks:slow", [600], path=WORK, timeout_s=0.3, retry=ONCE)
-    command = client.run_command(["sleep", "600"], timeout_s=0.3, retry=ONCE)
+    python = client.run_python("marks:slow", [600], path=WORK, timeout=0.3, retries=0)
+    command = client.run_command(["sleep", "600"], timeout=0.3, retries=0)
 
     assert python.wait(timeout_s=60).state == "failed"
     assert command.wait(timeout_s=60).state == "failed"
@@ -240,7 +237,7 @@ def test_every_master_answers_requests_for_the_leader(cluster: Cluster):
 
 def test_a_job_file_is_run_and_followed_to_its_end(cluster: Cluster, tmp_path: Path):
     (tmp_path / "double.py").write_text("def double(item):\n    return 2 * item\n")
-    (tmp_path / "job.toml").write_text('type = "python"\nfunction = "double:double"\nitems = [1, 2, 3]\n')
+    (tmp_path / "job.toml").write_text('function = "double:double"\nitems = [1, 2, 3]\n')
     output = tmp_path / "out.jsonl"
 
     output.write_text("of an earlier job\n")

@@ -5,10 +5,8 @@ from pathlib import Path
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
-from tiflow.spec.model import RetryPolicy
 
 WORK = [str(Path(marks.__file__).parent)]
-ONCE = RetryPolicy(attempts=1)
 
 
 def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_path: Path):
@@ -32,7 +30,7 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
 
 def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Path):
     script = f"echo {{index}} >> {tmp_path}/ran; [ {{index}} != 3 ] || [ -e {tmp_path}/fixed ]"
-    job = cluster.client().run_command(["sh", "-c", script], count=5, retry=ONCE)
+    job = cluster.client().run_command(["sh", "-c", script], count=5, retries=0)
     assert job.wait(timeout_s=20).failed == 1
     (tmp_path / "fixed").touch()
 
@@ -49,11 +47,10 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
 
 def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cluster):
     client = cluster.client()
-    slow = RetryPolicy(backoff_s=60)
     paused = client.run_python("marks:slow", [0.2] * 5_000, path=WORK, id="paused")
     paused.pause()
     eventually(lambda: paused.info().state == "paused")
-    backing_off = client.run_python("marks:fail", ["x"], path=WORK, retry=slow)
+    backing_off = client.run_python("marks:fail", ["x"], path=WORK, retries=2, backoff=60)
     eventually(lambda: "the next retry is due" in "".join(backing_off.info().waiting))
 
     for job in (paused, backing_off):
@@ -64,10 +61,9 @@ def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cl
 
 def test_final_errors_are_not_retried(cluster: Cluster):
     client = cluster.client()
-    command = client.run_command(["sh", "-c", "exit 3"], retry=RetryPolicy(5, 0.01, retry_on=(4,)))
-    values = RetryPolicy(5, 0.01, retry_on=("KeyError",))
-    python = client.run_python("marks:fail", ["x"], path=WORK, retry=values)
-    other = client.run_command(["sh", "-c", "exit 4"], retry=RetryPolicy(3, 0.01, retry_on=(4,)))
+    command = client.run_command(["sh", "-c", "exit 3"], retries=4, backoff=0.01, retry_on=(4,))
+    python = client.run_python("marks:fail", ["x"], path=WORK, retries=4, backoff=0.01, retry_on=("KeyError",))
+    other = client.run_command(["sh", "-c", "exit 4"], retries=2, backoff=0.01, retry_on=(4,))
 
     assert [next(job.results(outcomes=True)).attempt for job in (command, python, other)] == [1, 1, 3]
 
@@ -75,7 +71,7 @@ def test_final_errors_are_not_retried(cluster: Cluster):
 def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(cluster: Cluster):
     client = cluster.client()
     script = "test {index} = 0 && exit 1; sleep 600"
-    job = client.run_command(["sh", "-c", script], count=100, retry=ONCE, max_failures=1)
+    job = client.run_command(["sh", "-c", script], count=100, retries=0, max_failures=1)
 
     info = job.wait(timeout_s=60)
 
@@ -85,7 +81,7 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
 
 def test_a_job_has_a_budget_of_retries(cluster: Cluster):
     client = cluster.client()
-    job = client.run_python("marks:fail", ["x"] * 4, path=WORK, retry=RetryPolicy(100, 0.001), retries_max=3)
+    job = client.run_python("marks:fail", ["x"] * 4, path=WORK, retries=99, backoff=0.001, retries_max=3)
 
     assert job.wait(timeout_s=60).failed == 4
     assert sorted(result.attempt for result in job.results(outcomes=True))[-1] <= 4
@@ -93,13 +89,13 @@ def test_a_job_has_a_budget_of_retries(cluster: Cluster):
 
 
 def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
-    (tmp_path / "job.toml").write_text('argv = ["sleep", "600"]\ncount = 5\njob-timeout = "1500ms"\n')
+    (tmp_path / "job.toml").write_text('argv = ["sleep", "600"]\ncount = 5\ndeadline = "1500ms"\n')
 
     ran = cluster.cli("job", "run", str(tmp_path / "job.toml"), "--id", "late")
 
     assert ran.returncode == 1
     shown = cluster.cli("job", "get", "late", check=True).stdout
     assert "failed" in shown
-    assert "timed out after 1500 ms (job-timeout)" in shown
-    queued = cluster.client().run_command(["true"], id="queued", queue_timeout_s=60)
+    assert "timed out after 1500 ms (deadline)" in shown
+    queued = cluster.client().run_command(["true"], id="queued", expires=60)
     assert queued.wait(timeout_s=60).state == "succeeded"

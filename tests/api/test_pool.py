@@ -30,7 +30,6 @@ from tiflow.client.calls.pool import FETCH_AHEAD, BrokenPool, PoolExecutor, Task
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
 from tiflow.python import calls
 from tiflow.rpc import api
-from tiflow.spec.model import RetryPolicy
 
 LONG_S = 30 * SLOWDOWN  #: time limit for each future
 
@@ -179,7 +178,7 @@ def test_processes_that_a_call_forks_can_be_terminated(pool: PoolExecutor):
 
 
 def test_a_worker_process_that_dies_fails_its_call_and_not_the_pool(client: tiflow.Client):
-    with client.executor(retry=RetryPolicy(attempts=1)) as pool:
+    with client.executor(retries=0) as pool:
         with pytest.raises(TaskFailed, match="worker ended with exit code 3"):
             pool.submit(pooled.die).result(LONG_S)
         assert pool.submit(square, 3).result(LONG_S) == 9
@@ -189,7 +188,7 @@ def test_a_worker_process_that_dies_fails_its_call_and_not_the_pool(client: tifl
 
 
 def test_a_call_that_times_out_fails(client: tiflow.Client, tmp_path: Path):
-    with client.executor(timeout_s=SLOWDOWN, retry=RetryPolicy(attempts=1)) as pool:
+    with client.executor(timeout=SLOWDOWN, retries=0) as pool:
         future = pool.submit(pooled.hold, str(tmp_path / "notes"), "a", str(tmp_path / "never"))
         with pytest.raises(TaskFailed, match=f"timed out after {SLOWDOWN:g} s"):
             future.result(LONG_S)
@@ -604,7 +603,6 @@ def test_the_error_names_a_module_that_executors_cannot_import(client: tiflow.Cl
     ("options", "words"),
     [
         ({"client_ttl_s": 0.5}, r"client_ttl_s = 0\.5: must be between 1 and 86400"),
-        ({"on_lost_result": "weep"}, 'on_lost_result = "weep": must be one of rerun, fail'),
         ({"workers": 3}, "unexpected keyword argument .workers.; did you mean max_workers?"),
         ({"selectors": ["a=b=c"]}, "selectors"),
     ],

@@ -24,7 +24,7 @@ def http(cluster: Cluster) -> Http:
 
 
 def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
-    group = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "attempts": 1, "env": {"A": "hidden"}}
+    group = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0, "env": {"A": "hidden"}}
     body = {"group": [group | {"name": name} for name in "ab"]}
     job, again = (http("POST", "jobs", body, idempotency_key="once") for _ in range(2))
     path = f"jobs/{job['id']}"
@@ -60,7 +60,7 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
 
 def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     items = [-1 if index in (4_095, 4_096, 9_000) else 1 for index in range(9_001)]
-    http("POST", "jobs", {"id": "rare", "function": "math:sqrt", "items": items, "attempts": 1})
+    http("POST", "jobs", {"id": "rare", "function": "math:sqrt", "items": items, "retries": 0})
     http("POST", "jobs/rare/clone", {"new_id": "again"})
     assert [http("GET", f"jobs/{id}?wait=30s")["state"] for id in ("rare", "again")] == ["failed"] * 2
 
@@ -82,7 +82,7 @@ def test_many_failed_runs_of_a_schedule_hide_no_other_failure(http: Http):
         ]
 
     for id in ("early", *(f"often-20300101T{number:06}Z" for number in range(101))):
-        http("POST", "jobs", WAITS | {"id": id, "queue-timeout": "1ms"})
+        http("POST", "jobs", WAITS | {"id": id, "expires": "1ms"})
     http("GET", f"jobs/{id}?wait=30s")
 
     assert (failed().count("often"), failed().count("early")) == (1, 1)

@@ -99,7 +99,7 @@ def test_each_task_gives_the_result_of_the_first_task_of_a_process(cluster: Clus
     write({"m.py": f"{HELPERS}{at_import}\ndef f(i): {body}", "lib.py": "import os; os.mkdir('out')"})
     write({"data": "1", "sub/data": "0"})
 
-    job = cluster.client().run_python("m:f", range(10), working_dir=".", retries_max=0)
+    job = cluster.client().run_python("m:f", range(10), working_dir=".", retries=0)
 
     assert [result.value for result in job.results()] == list(range(10))
 
@@ -157,7 +157,7 @@ def test_the_jobs_of_a_task_get_its_copy(cluster: Cluster, project: Path, monkey
     monkeypatch.setattr(packs, "COPIED_BYTES_MAX", 1_000_000)
     write({"nesting.py": NESTING, "large": "x" * 2_000_000})
 
-    job = cluster.client().run_python("nesting:outer", [cluster.master_addrs], working_dir=".", retries_max=0)
+    job = cluster.client().run_python("nesting:outer", [cluster.master_addrs], working_dir=".", retries=0)
     shutil.rmtree(project)
 
     assert list(next(job.results()).value) == [[[2_000_000, "by the task"]] * 2, [packs.FILE]]
@@ -242,7 +242,7 @@ PIPELINE = """
 name = "extract"
 argv = ["sh", "-c", "echo {item} > raw; touch empty; test {item} != bad"]
 items = ["a", "b", "bad", "d"]
-attempts = 1
+retries = 0
 outputs = ["*"]
 
 [[group]]

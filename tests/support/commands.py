@@ -20,7 +20,7 @@ from tiflow.views.events import ClusterEvent
 
 FILES = {
     "job.toml": 'argv = ["sh", "-c", "echo hello | tee out"]\ncount = 2\nresult = "stdout"\noutputs = ["out"]',
-    "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nattempts = 1',
+    "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nretries = 0',
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
     "long.toml": 'type = "fake"\n[config]\nworker-count = 1',
     "asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
@@ -46,7 +46,7 @@ LINES = (
     Line("whoami", Principal),
     Line("job run job.toml --id good", _Job),
     Line("job run bad.toml --id bad", _Job, code=1),
-    Line("job run job.toml --dry-run --set attempts=2", _Job),
+    Line("job run job.toml --dry-run --set retries=1", _Job),
     Line("job submit stuck.toml --id stuck", SubmittedJob),
     Line("job submit long.toml --id long", SubmittedJob),
     Line("job clone good --id copy", SubmittedJob),

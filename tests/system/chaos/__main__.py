@@ -278,7 +278,7 @@ class Nemesis:
         return "a task stops and kills the process that started it"
 
     def _harm(self, script: str) -> None:
-        self.harmful.append(self._client.run_command(["sh", "-c", script], timeout_s=2.0))
+        self.harmful.append(self._client.run_command(["sh", "-c", script], timeout=2.0))
 
 
 def find_problems(cluster: Cluster, load: Load, harmful: list[JobHandle]) -> list[str]:

@@ -70,7 +70,7 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
         "allow",
         True,
     ]
-    (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
+    (cluster.directory / "new.toml").write_text('argv = ["false"]\nretries = 0\n')
     run("update research:s --file new.toml")
     second = client.schedules.trigger("research:s")
     assert second.wait(timeout_s=60).project == "research"

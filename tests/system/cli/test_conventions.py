@@ -20,8 +20,7 @@ SCRIPT = '[ {index} = 0 ] || { [ "$TIFLOW_ATTEMPT" = 2 ] || echo early; exit 3; 
 def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1) as one:
         for id in ("a", "b", "c"):
-            retry = tiflow.RetryPolicy(attempts=2, backoff_s=0.01)
-            one.client().run_command(["sh", "-c", SCRIPT], id=id, count=2, retry=retry).wait()
+            one.client().run_command(["sh", "-c", SCRIPT], id=id, count=2, retries=1, backoff=0.01).wait()
         yield one
 
 
@@ -38,9 +37,9 @@ def test_an_earlier_attempt_is_not_shown_as_the_latest(cluster: Cluster):
 
 def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=2)
-    client, retry = cluster.client(), tiflow.RetryPolicy(attempts=1)
+    client = cluster.client()
     client.drain("e2")
-    client.run_command(["sh", "-c", "echo text; exit 3"], id="j", retry=retry).wait()
+    client.run_command(["sh", "-c", "echo text; exit 3"], id="j", retries=0).wait()
     client.drain("e1")
     client.undrain("e2")
     client.retry("j")

@@ -18,7 +18,7 @@ JOB = r"""
 argv = ["sh", "-c", '''[ $1 = silent ] && exit; echo first; printf "$1 $TIFLOW_ATTEMPT"
 case $1 in bad*) echo "no $1" >&2; exit 3; esac''', "sh", "{item}"]
 items = ["good", "bad1", "silent", "bad2"]
-attempts = 2
+retries = 1
 backoff = "1ms"
 env = {PASSWORD = "hunter2"}
 """

@@ -50,7 +50,7 @@ with tiflow.connect() as client:
     assert tiflow.gather([double.submit(1), double.submit(2)], progress=True) == [2, 4]
     with client.executor(selectors=["python~3.*"]) as pool:
         assert list(pool.map(abs, [-1, -2])) == [1, 2]
-    with client.executor(working_dir=".", env="pyproject.toml") as pool:
+    with client.executor(working_dir=".", packages="pyproject.toml") as pool:
         assert pool.submit(price).result() == 7
     job = client.submit(tiflow.load_job("job.toml"))
     assert [one.value.strip() for one in job.results()] == ["9437184 data/deep/large.bin"]

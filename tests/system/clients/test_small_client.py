@@ -67,9 +67,9 @@ def make_project(directory: Path) -> Path:
         "data/deep/large.bin": "x" * (9 << 20),
         "bin/count.sh": '#!/bin/sh\nwc -c "$1"\n',
         "pyproject.toml": '[project]\nname = "shop"\nversion = "1"\ndependencies = []',
-        "job.toml": 'type = "command"\nargv = ["bin/count.sh", "{item}"]\nresult = "stdout"\nworking-dir = "."\n'
+        "job.toml": 'argv = ["bin/count.sh", "{item}"]\nresult = "stdout"\nworking-dir = "."\n'
         'items-glob = "data/**/*.bin"\ninputs = ["{item}"]',
-        "nightly.toml": 'type = "command"\nargv = ["/bin/ls", "{item}"]\nitems-glob = "/usr/*"',
+        "nightly.toml": 'argv = ["/bin/ls", "{item}"]\nitems-glob = "/usr/*"',
     }.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)

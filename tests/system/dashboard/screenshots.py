@@ -34,7 +34,7 @@ def make_busy(http: Http, seconds: float) -> None:
         while waits and not http("GET", f"jobs/{id}?wait=30s")["ended_at_ms"]:
             pass
 
-    work = {"function": "work:index", "path": [str(Path(__file__).parent)], "attempts": 1}
+    work = {"function": "work:index", "path": [str(Path(__file__).parent)], "retries": 0}
     http("PUT", "projects/research", {"weight": 3, "slots_max": 2_000})
     http("PUT", "projects/media", {"slots_max": 9})
     for name, cron in {"backup": "30 2 * * *", "reports": "0 8-18 * * *", "sync": "*/20 * * * *"}.items():
@@ -46,7 +46,7 @@ def make_busy(http: Http, seconds: float) -> None:
         work | {"name": "pack", "count": 40, "after": ["index"]},
     ]
     submit("nightly-17", group=groups, project="research", labels={"team": "search"}, waits=True)
-    submit("convert", argv=["sh", "-c", CONVERT], count=80, attempts=2, waits=True)
+    submit("convert", argv=["sh", "-c", CONVERT], count=80, retries=1, waits=True)
     submit("train-9", argv=["true"], count=8, resources={"gpu": 1}, project="research")
     submit("replicate", type="fake", config={"worker-count": 2})
     for number in range(int(seconds / 5)):

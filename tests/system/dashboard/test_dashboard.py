@@ -89,7 +89,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     script = rf"""[ {{index}} != 2 ] || [ -e {tmp_path}/mended ] || {{
         seq 70000; printf '1%%\r\033[31m<img src=x>\033[0m\ncannot open file\n' >&2; exit 3; }}"""
     groups = [
-        {"name": "index", "argv": ["sh", "-c", script], "count": 4, "attempts": 2, "backoff": "1ms"},
+        {"name": "index", "argv": ["sh", "-c", script], "count": 4, "retries": 1, "backoff": "1ms"},
         {"name": "pack", "argv": ["true"], "after": ["index"], "env": {"KEY": "hidden"}},
     ]
     person.opens("", "Slots in use")
@@ -138,7 +138,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
 
 def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(person: Person, http: Http):
     items = [-1 if index == 13 else 1 for index in range(9_001)]
-    http("POST", "jobs", {"id": "roots", "function": "math:sqrt", "items": items, "attempts": 1})
+    http("POST", "jobs", {"id": "roots", "function": "math:sqrt", "items": items, "retries": 0})
     person.opens("jobs/roots", "9,000 succeeded F 1 failed", "a cell shows the worst of 10")
     person.tabs_to(person.main.get_by_role("application"))
     person.presses("ArrowRight", "ArrowRight")

@@ -33,7 +33,7 @@ class Executor(NamedTuple):
         """Return the file of a job that runs a script here."""
         selectors = [f"group={self.group}"] if self.group else []
         argv = json.dumps(["sh", "-c", script])
-        return "\n".join((f'id = "{id}"', f"argv = {argv}", f"selectors = {selectors}", "attempts = 1", *lines))
+        return "\n".join((f'id = "{id}"', f"argv = {argv}", f"selectors = {selectors}", "retries = 0", *lines))
 
 
 def check_strangers_are_refused(cluster: Cluster, executor: str, master: str, ca_path: str) -> None:

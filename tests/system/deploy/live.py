@@ -176,7 +176,7 @@ def _wait_until_healthy(cluster: Cluster, services: set[str]) -> None:
 def reboot(cluster: Cluster) -> None:
     """The cluster comes back without any command, with its tokens, its logs and its running job."""
     token = cluster.tiflow("token", "create", "before-reboot", "--role", "viewer").strip()
-    cluster.tiflow("job", "run", "/dev/stdin", input='id = "logs"\ntype = "command"\nargv = ["echo", "kept"]')
+    cluster.tiflow("job", "run", "/dev/stdin", input='id = "logs"\nargv = ["echo", "kept"]')
     cluster.submit("reboot", 20)
     until("a running task", (MARKS / "reboot-0").exists)
     services = cluster.services()
@@ -192,9 +192,7 @@ def reboot(cluster: Cluster) -> None:
 def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
     """The masters have lost their data, and restore the jobs from MySQL."""
     script = "until test -e /marks/rebooted; do sleep 0.2; done"
-    cluster.tiflow(
-        "job", "submit", "/dev/stdin", input=f'id = "long"\ntype = "command"\nargv = ["sh", "-c", "{script}"]'
-    )
+    cluster.tiflow("job", "submit", "/dev/stdin", input=f'id = "long"\nargv = ["sh", "-c", "{script}"]')
     query = (*MYSQL, "select id from tiflow.jobs")
     until("the job in MySQL", lambda: "long" in cluster.compose(*query))
     services = cluster.services()
@@ -214,7 +212,7 @@ def refuse_strangers(cluster: Cluster) -> None:
 def keep_keys_private(cluster: Cluster) -> None:
     check_keys_are_private(cluster, EXECUTOR)
     for job in (
-        'type = "command"\nargv = ["sh", "-c", "! getent hosts mysql"]\nattempts = 1',
+        'argv = ["sh", "-c", "! getent hosts mysql"]\nretries = 0',
         'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 3\ntick-interval = "100ms"',
     ):
         cluster.tiflow("job", "run", "/dev/stdin", input=job)

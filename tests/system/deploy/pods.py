@@ -125,7 +125,7 @@ class Cluster:
         """Submit a job whose tasks write a mark when they start and when they end."""
         mark = f"$(date +%s%N) >>/marks/{id}-{{index}}"
         script = f"echo b {mark}; sleep {TASK_S}; echo e {mark}"
-        job = f'id = "{id}"\ntype = "command"\nargv = ["sh", "-c", "{script}"]\ncount = {count}\nattempts = 3\n'
+        job = f'id = "{id}"\nargv = ["sh", "-c", "{script}"]\ncount = {count}\nretries = 2\n'
         self.tiflow("job", "submit", "/dev/stdin", input=job)
 
     def job(self, id: str) -> dict[str, Any]:

@@ -227,7 +227,7 @@ class Cluster:
         return call(self._tiflow, "--master-addrs", self._address, *argv, input=input)
 
     def submit(self, id: str, script: str) -> None:
-        job = f'id = "{id}"\ntype = "command"\nattempts = 1\nargv = {json.dumps(["sh", "-c", script])}'
+        job = f'id = "{id}"\nretries = 0\nargv = {json.dumps(["sh", "-c", script])}'
         self.cli("job", "submit", "/dev/stdin", input=job)
 
     def output(self, id: str) -> str:

@@ -55,8 +55,8 @@ def test_at_level_user_tasks_run_and_their_errors_name_the_sandbox(popen: Callab
         try:
             with tiflow.connect(json.loads(dev.stdout.readline())["master_addrs"]) as client:
                 has_own_tmp = client.executors()[0].labels["sandbox"] == "user"
-                denied = client.run_command(["touch", "/etc/new"], retries_max=0)
-                missing = client.run_python("os:stat", ["/tmp/missing"], retries_max=0)
+                denied = client.run_command(["touch", "/etc/new"], retries=0)
+                missing = client.run_python("os:stat", ["/tmp/missing"], retries=0)
                 (denied_end,), (missing_end,) = (job.results(outcomes=True) for job in (denied, missing))
             readable = {path.name for path in Path(top).iterdir() if path.stat().st_mode & 0o044}
         finally:

@@ -9,10 +9,8 @@ import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
-from tiflow.spec.model import PlacementPolicy, RetryPolicy
 
 WORK = [str(Path(marks.__file__).parent)]
-ONCE = RetryPolicy(attempts=1)
 
 NewCluster = Callable[..., Cluster]
 
@@ -37,7 +35,7 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
 ):
     cluster = new_cluster(masters=3, executors=2, slots=2)
     client = cluster.client()
-    spread = PlacementPolicy(max_per_executor=2)
+    spread = {"max_per_executor": 2}
     job = client.run_python("marks:slow", [600] * 4, path=WORK, placement=spread, id="long")
     eventually(lambda: tasks_per_executor(cluster, "long") == {"e1": 2, "e2": 2})
 
@@ -73,11 +71,11 @@ def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere
 ):
     cluster = new_cluster(masters=1, executors=2, slots=2)
     client, path = cluster.client(), str(tmp_path / "marks")
-    one_each = PlacementPolicy(max_per_executor=1)
+    one_each = {"max_per_executor": 1}
     stubborn = client.run_command(
-        ["sh", "-c", "trap '' TERM; echo on; sleep 600 & wait; sleep 600"], count=2, retry=ONCE, placement=one_each
+        ["sh", "-c", "trap '' TERM; echo on; sleep 600 & wait; sleep 600"], count=2, retries=0, placement=one_each
     )
-    polite = client.run_python("marks:hold", [[path, 600]] * 2, path=WORK, retry=ONCE)
+    polite = client.run_python("marks:hold", [[path, 600]] * 2, path=WORK, retries=0)
     eventually(lambda: tasks_per_executor(cluster, stubborn.id) == {"e1": 1, "e2": 1})
     eventually(lambda: tasks_per_executor(cluster, polite.id) == {"e1": 1, "e2": 1})
 

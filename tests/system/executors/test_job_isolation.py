@@ -13,16 +13,14 @@ from tests.support.work.rude import POLITE, RUDE
 from tiflow.client.client import Client
 from tiflow.client.shipping import program
 from tiflow.errors import NotFound
-from tiflow.spec.model import RetryPolicy
 
 WORK = REPOSITORY / "tests/support/work"
-ONCE = RetryPolicy(attempts=1)
 
 
 def outcome(client: Client, name: str) -> Any:
     """Run a polite function as a job. Return its result, its error and its logs."""
     program.renew()
-    job = client.run_python("rude:be_polite", [name], path=WORK, retry=ONCE, outputs=[])
+    job = client.run_python("rude:be_polite", [name], path=WORK, retries=0, outputs=[])
     job.wait(timeout_s=60)
     (result,) = job.results(outcomes=True)
     output = []
@@ -46,6 +44,6 @@ def test_a_program_is_not_affected_by_the_program_before(
 ):
     client, fresh = executor
     program.renew()
-    client.run_python("rude:be_rude", rude, path=WORK, retry=ONCE, outputs=[]).wait(timeout_s=60)
+    client.run_python("rude:be_rude", rude, path=WORK, retries=0, outputs=[]).wait(timeout_s=60)
 
     assert outcome(client, polite) == fresh[polite]

@@ -97,7 +97,7 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
 
     look.__module__ = version.__module__ = "__main__"
     with cluster.client().executor(
-        env=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"], path=[]
+        packages=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"], path=[]
     ) as pool:
         answer, *rest = pool.submit(look).result(60)
 
@@ -111,7 +111,7 @@ def test_an_environment_is_built_once_for_each_project_and_survives_a_restart(cl
 
     def run(**options) -> tuple[int, set[str]]:
         argv = ["sh", "-c", "shop; echo $MODE $VIRTUAL_ENV; echo >> $VIRTUAL_ENV/pyvenv.cfg && echo changed; true"]
-        job = client.run_command(argv, count=6, env=["shop"], env_vars={"MODE": "x"}, result="stdout", **options)
+        job = client.run_command(argv, count=6, packages=["shop"], env={"MODE": "x"}, result="stdout", **options)
         outputs = {one.value for one in job.results()}
         return builds(cluster, job.id), outputs
 
@@ -175,9 +175,9 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
     monkeypatch.chdir(top)
     subprocess.run([find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable], check=True)
     client = cluster.client()
-    jobs = [client.run_command(["app"], working_dir=".", env=env, env_vars={"PATH": "/bin"}, result="stdout")]
+    jobs = [client.run_command(["app"], working_dir=".", packages=env, env={"PATH": "/bin"}, result="stdout")]
     (top / "libs/large/large.py").write_text("VERSION = 'edited'")
-    jobs += [client.run_python("app:child", [0], working_dir=".", env=env, path=[])]
+    jobs += [client.run_python("app:child", [0], working_dir=".", packages=env, path=[])]
     top.rename(tmp_path / "moved")
 
     assert [next(job.results()).value for job in jobs] == ["7 mine 3 1\n", "7 edited 3 1\n"]
@@ -186,7 +186,7 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
 
 def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_path: Path):
     write(tmp_path, {"src/app.py": "import other", "more/other.py": "print(1)"})
-    options = {"working_dir": tmp_path, "env_vars": {"PYTHONPATH": "more"}}
+    options = {"working_dir": tmp_path, "env": {"PYTHONPATH": "more"}}
     job = cluster.client().run_command([sys.executable, "-m", "app"], result="stdout", **options)
 
     assert next(job.results()).value == "1\n"
@@ -217,16 +217,16 @@ def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path,
     client.projects.set("other")
     for number in range(BUILDS_MAX):
         make_source(wheels, f"stuck{number}", code)
-        client.run_command(["true"], env=[f"stuck{number}"])
+        client.run_command(["true"], packages=[f"stuck{number}"])
     eventually(lambda: len(os.listdir(tmp_path)) == BUILDS_MAX)
 
-    assert not client.run_command(["till"], env=["till"], project="other").wait(timeout_s=30).error
+    assert not client.run_command(["till"], packages=["till"], project="other").wait(timeout_s=30).error
     cluster.kill("e1")
 
 
 def test_a_build_on_a_full_disk_offers_the_tasks_to_other_executors(cluster: Cluster, wheels: Path):
     make_source(wheels, "full", "open('/dev/full', 'wb', 0).write(b'x')")
-    job = cluster.client().run_command(["true"], env=["full"], retries_max=0)
+    job = cluster.client().run_command(["true"], packages=["full"], retries=0)
 
     eventually(lambda: builds(cluster, job.id, "no_room_for_tasks"))
     job.cancel()
@@ -247,7 +247,7 @@ def test_the_work_of_a_relay_ends_with_its_build():
 
 
 def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(cluster: Cluster):
-    job = cluster.client().run_python("builtins:abs", range(300), env=["shop==3"]).wait(timeout_s=60)
+    job = cluster.client().run_python("builtins:abs", range(300), packages=["shop==3"]).wait(timeout_s=60)
 
     assert job.failed == 300
     assert "env = [shop==3] cannot be built: uv: " in job.error
@@ -268,7 +268,7 @@ time.sleep(600)
 """
     make_source(wheels, "slow", code)
     client = cluster.client()
-    job = client.run_python("builtins:abs", [1], env=["slow"])
+    job = client.run_python("builtins:abs", [1], packages=["slow"])
 
     eventually(lambda: "executor e1 builds the environment" in client.get(job.id).waiting)
     eventually(lambda: "building" in [event.kind for event in client.events(job.id)])
@@ -283,7 +283,7 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
     make_wheel(wheels, "numpy", "0.1")
     monkeypatch.chdir(tmp_path)
     client, numpy = cluster.client(), pytest.importorskip("numpy")
-    with client.executor(env=["numpy==0.1"], working_dir=".") as pool:
+    with client.executor(packages=["numpy==0.1"], working_dir=".") as pool:
         for size in (1, 100_000):
             error = pool.submit(len, numpy.ones(size)).exception(60)
             assert f"the executor has numpy==0.1, and this process numpy=={numpy.__version__}" in str(error)
@@ -294,12 +294,14 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
     with pytest.raises(tiflow.TaskFailed, match=r'in `env`; if it is your own code, send it with working_dir="."'):
-        client.run(__import__, "later", retry=tiflow.RetryPolicy(1))
+        client.run(__import__, "later", retries=0)
     with pytest.raises(TypeError, match="a pool keeps no files"):
         client.executor(outputs=["*"])
 
     Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
-    assert 'requires-python = ">=4"' in client.run_command(["true"], env="pyproject.toml").wait(timeout_s=60).error
+    assert (
+        'requires-python = ">=4"' in client.run_command(["true"], packages="pyproject.toml").wait(timeout_s=60).error
+    )
 
 
 def test_a_build_that_was_lost_with_its_executor_is_no_failed_attempt(cluster: Cluster, wheels: Path, tmp_path: Path):
@@ -313,7 +315,7 @@ def build_wheel(directory, *_, **__):
 """
     make_wheel(tmp_path, "again", "1")
     make_source(wheels, "again", code)
-    job = cluster.client().run_command(["again"], env=["again"], result="stdout", retry=tiflow.RetryPolicy(1))
+    job = cluster.client().run_command(["again"], packages=["again"], result="stdout", retries=0)
     eventually((tmp_path / "began").exists)
     cluster.kill("e1")
     cluster.restart("e1")
@@ -325,10 +327,10 @@ def test_the_least_recently_used_environments_are_removed_unless_a_worker_uses_t
     client, prefix = cluster.client(), "__import__('sys').prefix"
 
     def build(name: str) -> Path:
-        job = client.run_command(["printenv", "VIRTUAL_ENV"], env=[name], result="stdout")
+        job = client.run_command(["printenv", "VIRTUAL_ENV"], packages=[name], result="stdout")
         return Path(next(job.results()).value.strip())
 
-    with client.executor(env=["large"]) as pool:
+    with client.executor(packages=["large"]) as pool:
         of_idle_worker = Path(pool.submit(eval, prefix).result(60))
         unused, newest = build("larger"), build("largest")
 
@@ -347,8 +349,8 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
         return next(client.run_python("builtins:eval", [f"__import__('{name}').__file__"], **options).results()).value
 
     assert file_of("click", env="mine") == file_of("click", env=venv) == f"{venv}/{SITE}/click.py"
-    assert "cannot run its bin/python" in client.run_command(["true"], env="/none").wait(timeout_s=60).error
-    assert 'write a list: ["shop"]' in client.run_command(["true"], env="shop").wait(timeout_s=60).error
+    assert "cannot run its bin/python" in client.run_command(["true"], packages="/none").wait(timeout_s=60).error
+    assert 'write a list: ["shop"]' in client.run_command(["true"], packages="shop").wait(timeout_s=60).error
 
     monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
     monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])
@@ -356,7 +358,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     assert file_of("mine") == f"{venv}/{SITE}/mine.py"
     assert not file_of("click").startswith(str(venv))
     with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
-        next(client.run_python("mine:f", [1], env=["shop"]).results())
+        next(client.run_python("mine:f", [1], packages=["shop"]).results())
 
 
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):
@@ -378,9 +380,9 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
         cluster = new_cluster(masters=1, executors=1, executor_config=config)
         client = cluster.client()
         argv = ["sh", "-c", "shop; env; grep -r s3cret $VIRTUAL_ENV; true"]
-        output = next(client.run_command(argv, env=["shop"], result="stdout").results()).value
+        output = next(client.run_command(argv, packages=["shop"], result="stdout").results()).value
         unlisted = "shop @ ${UV_DEFAULT_INDEX}/../shop-1-py3-none-any.whl"
-        errors = [client.run_command(["true"], env=[one]).wait(timeout_s=60).error for one in ("spy", unlisted)]
+        errors = [client.run_command(["true"], packages=[one]).wait(timeout_s=60).error for one in ("spy", unlisted)]
         own = []
         for place in ("simple", "corp"):  # the first needs the password of the executor
             index = f'[[tool.uv.index]]\nurl = "http://127.0.0.1:{server.server_port}/{place}"\ndefault = true'
@@ -409,4 +411,4 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
 )
 def test_a_wrong_env_is_refused(cluster: Cluster, env: object, error: str):
     with pytest.raises(tiflow.InvalidArgument, match=error):
-        cluster.client().run(abs, 1, env=env)
+        cluster.client().run(abs, 1, packages=env)

@@ -54,9 +54,9 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
     """
     client, user = cluster.client(), pwd.getpwnam("nobody")
 
-    (command,) = client.run_command(["sh", "-c", script], result="stdout", retries_max=0).results()
+    (command,) = client.run_command(["sh", "-c", script], result="stdout", retries=0).results()
     reads = [f"open('/proc/self/{name}').read()" for name in ("status", "environ")]
-    status, environ = (one.value for one in client.run_python("builtins:eval", reads, retries_max=0).results())
+    status, environ = (one.value for one in client.run_python("builtins:eval", reads, retries=0).results())
 
     assert command.value == f"nobody nobody {user.pw_gid}\n"
     assert "Uid:" + f"\t{user.pw_uid}" * 4 in status
@@ -66,7 +66,7 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
 
 def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
     client, top = cluster.client(), cluster.directory
-    job = client.run_command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries_max=0).wait(timeout_s=60)
+    job = client.run_command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries=0).wait(timeout_s=60)
     assert (top / f"e1/files/{job.uid}/main/0.1").is_symlink()
     (results := top / f"e1/results/{job.uid}/main").mkdir(parents=True)
     (results / "0.1").symlink_to(top / "key")  # a Python task can swap its result just before it is moved
@@ -85,11 +85,11 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
     client, parts = cluster.client(), [str(cluster.data_dir("e1") / name) for name in ("work", "results", "files")]
     script = 'chmod 0 "$@"; chmod 0 ../tmp ..'  # only the last two are its own
 
-    job = client.run_command(["sh", "-c", script, "sh", *parts], outputs=[], retries_max=0).wait(timeout_s=60)
+    job = client.run_command(["sh", "-c", script, "sh", *parts], outputs=[], retries=0).wait(timeout_s=60)
 
     assert job.state == "succeeded"
     script = "touch x $TMPDIR/x; seq 99999"
-    later = client.run_command(["sh", "-ec", script], result="stdout", outputs=["x"], retries_max=0)
+    later = client.run_command(["sh", "-ec", script], result="stdout", outputs=["x"], retries=0)
     assert later.wait(timeout_s=60).state == "succeeded"
     boxes = cluster.data_dir("e1") / "work"
     eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
@@ -99,7 +99,7 @@ def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
     client, data = cluster.client(), cluster.data_dir("e1")
     script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; chmod 500 a b; head -c 2000000 /dev/zero"
     client.run_command(["chmod", "500", ".."], outputs=[]).wait(timeout_s=60)
-    job = client.run_command(["sh", "-ec", script], result="stdout", outputs=["a"], retries_max=0)
+    job = client.run_command(["sh", "-ec", script], result="stdout", outputs=["a"], retries=0)
 
     assert [len(result.value) for result in job.results()] == [2_000_000]
     assert [b"".join(client.read_file(file)) for file in client.files(job.id)] == [b"kept\n"]

@@ -140,7 +140,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
 def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
     patch = "from tiflow.exec.prepare import blobs; blobs.WAIT_S_MAX = 0.5"
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
-    job = submit(cluster.client(), retry=tiflow.RetryPolicy(attempts=1))
+    job = submit(cluster.client(), retries=0)
     for name in ("e1", "e2"):
         cluster.pause(name)
     for name in ("e1", "e2"):
@@ -161,8 +161,8 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     (tmp_path / "e1").touch()
     handle, small = client.put(DATA), client.put(DATA[:10_000])  # the planner does not care where the small one is
     assert stores.holders(cluster) == ["m1", "e2"]
-    assert client.run(len, small, retry=tiflow.RetryPolicy(attempts=1), job_timeout_s=LONG_S) == 10_000
-    assert list(client.map(len, [handle] * 4, retry=tiflow.RetryPolicy(attempts=1))) == [len(DATA)] * 4
+    assert client.run(len, small, retries=0, deadline=LONG_S) == 10_000
+    assert list(client.map(len, [handle] * 4, retries=0)) == [len(DATA)] * 4
 
     (tmp_path / "m1").touch()
     with pytest.raises(tiflow.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
@@ -170,7 +170,7 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     assert client.run(len, handle) == len(DATA)
     client.drain("e2")
     with pytest.raises(tiflow.TaskFailed, match="executor e1 has no room for 3 MiB"):
-        client.run(len, handle, retry=tiflow.RetryPolicy(attempts=1))
+        client.run(len, handle, retries=0)
 
 
 def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):
@@ -193,11 +193,11 @@ def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluste
     client = cluster.client()
     make = f"mkdir {tmp_path}/{{index}} || {str(can_repeat).lower()} && echo {{index}} > made"
     groups = [
-        {"name": "a", "argv": ["sh", "-c", make], "count": 4, "outputs": ["made"], "attempts": 1},
+        {"name": "a", "argv": ["sh", "-c", make], "count": 4, "outputs": ["made"], "retries": 0},
         {"name": "gate", "argv": ["sh", "-c", f"until test -e {tmp_path}/go; do sleep 0.05; done"], "after": ["a"]},
         {"name": "b", "argv": ["sh", "-c", "cat a/*/made"], "after": ["a", "gate"], "inputs": [{"group": "a"}]},
     ]
-    groups[2] |= {"count": 3, "result": "stdout", "attempts": 1}
+    groups[2] |= {"count": 3, "result": "stdout", "retries": 0}
     job = client.submit(parse_job({"group": groups}, "job", None))
     eventually(lambda: job.info().succeeded == 4)
     lost = [task.index for task in client.tasks(job.id, group="a") if task.executor == "e1"]

@@ -99,7 +99,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
     canceled, moved = (client.run_command(["sleep", "600"]) for _ in range(2))
     eventually(lambda: canceled.info().running == moved.info().running == 1)
     # a schedule that is always due, and cannot fire, must not keep the leader from stopping tasks
-    (tmp_path / "job.toml").write_text('type = "command"\nargv = ["true"]\n')
+    (tmp_path / "job.toml").write_text('argv = ["true"]\n')
     cluster.cli("schedule", "create", "due", "--file", "job.toml", "--cron", "* * * * * *", check=True)
     for disk in disks.values():
         disk.leave(5 * MIB)

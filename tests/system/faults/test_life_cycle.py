@@ -50,7 +50,7 @@ def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewClust
     began_s = time.monotonic()
     failing = client.run_command(["false"])
     eventually(lambda: "failed" in [step.kind for step in client.story(failing.id).steps])
-    queued = client.run_command(["true"], selectors=["nowhere"], queue_timeout_s=2.5)
+    queued = client.run_command(["true"], selectors=["nowhere"], expires=2.5)
     deadline_ms = queued.info().submitted_at_ms + 2_500
 
     cluster.kill(cluster.wait_leader())
@@ -58,9 +58,9 @@ def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewClust
     # The deadline of `later` is just after that of `queued`. A restarted timeout would reverse their order.
     now_ms = client.run_command(["true"], selectors=["nowhere"]).info().submitted_at_ms
     left_ms = max(deadline_ms - now_ms, 0) + 50
-    later = client.run_command(["true"], selectors=["nowhere"], queue_timeout_s=left_ms / 1_000)
+    later = client.run_command(["true"], selectors=["nowhere"], expires=left_ms / 1_000)
     expired = queued.wait(timeout_s=60)
-    assert expired.error == "timed out after 2500 ms without a placed task (queue-timeout)"
+    assert expired.error == "timed out after 2500 ms without a placed task (expires)"
     assert expired.ended_at_ms <= later.wait(timeout_s=60).ended_at_ms
     assert failing.wait(timeout_s=60).state == "failed"
     assert time.monotonic() - began_s > 3.0, "the backoff was not skipped"

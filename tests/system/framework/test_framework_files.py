@@ -14,7 +14,7 @@ NewCluster = Callable[..., Cluster]
 
 FAKE = """
 type = "fake"
-attempts = 5
+retries = 4
 
 [config]
 worker-count = 2

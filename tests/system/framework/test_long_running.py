@@ -129,8 +129,7 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
     cluster = new_cluster(masters=1, executors=2, slots=3, metadata_url=url, executor_config=types)
     server = url.rpartition("/")[0]
     config = {"source": f"{server}/shop", "target": f"{server}/shop_copy", "table": "orders"}
-    retry = tiflow.RetryPolicy(backoff_s=0.1, backoff_max_s=0.1)
-    job = cluster.client().run_job("mirror", config, path=[MIRROR], retry=retry)
+    job = cluster.client().run_job("mirror", config, path=[MIRROR], backoff=0.1, backoff_max=0.1)
 
     def change() -> None:
         sql(f"UPDATE shop.orders SET amount = amount + 1 WHERE id IN {tuple(rng.sample(range(100_000), 50))}")

@@ -7,8 +7,6 @@ from pathlib import Path
 from prefect import allow_failure, flow, get_run_logger, runtime, task
 from prefect_runner import TiflowTaskRunner
 
-import tiflow
-
 
 @task
 def square(x):
@@ -50,7 +48,7 @@ def crash_once(marker):
     return "survived"
 
 
-@flow(task_runner=TiflowTaskRunner(retry=tiflow.RetryPolicy(backoff_s=0)))
+@flow(task_runner=TiflowTaskRunner(retries=2, backoff=0))
 def main():
     failed = fail.submit()
     skipped = [kind.submit(failed), kind.submit(wait_for=[failed])]

@@ -10,13 +10,12 @@ import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
-from tiflow import RetryPolicy
 
 JOB = r"""
 argv = ["sh", "-c", '''printf 'reading\ncannot open file /data/%s\n\n' "$1" >&2; echo out
 case $1$TIFLOW_ATTEMPT in flaky2) exit 0;; killed?) kill -9 $$;; esac; exit 3''', "sh", "{item}"]
 items = ["flaky", "a", "b", "c", "killed"]
-attempts = 2
+retries = 1
 backoff = "1ms"
 """
 
@@ -35,7 +34,7 @@ def http(cluster: Cluster) -> Http:
 def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster, http: Http):
     items = [f"{index} {'x' * 180}" if index % 2 else "1" for index in range(2_400)]
     with cluster.client() as client:
-        job = client.run_python("builtins:int", items=items, retry=RetryPolicy(attempts=1))
+        job = client.run_python("builtins:int", items=items, retries=0)
         job.wait()
         assert not client.story(job.id, group="main", index=1).steps
         (attempt,) = client.attempts(job.id, 1).attempts
@@ -59,9 +58,7 @@ def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster
 def test_a_worker_that_exits_leaves_the_last_line_of_its_own_task(cluster: Cluster):
     write, exit = "__import__('os').write(2, b'no license')", "__import__('os')._exit(3)"
     with cluster.client() as client:
-        job = client.run_python(
-            "builtins:eval", items=[write, write, exit, f"{write}, {exit}"], retry=RetryPolicy(attempts=1)
-        )
+        job = client.run_python("builtins:eval", items=[write, write, exit, f"{write}, {exit}"], retries=0)
         errors = [one.error for one in job.results(outcomes=True) if not one.ok]
     assert errors == ["worker ended with exit code 3", "worker ended with exit code 3: no license"]
 

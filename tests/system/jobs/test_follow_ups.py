@@ -54,7 +54,7 @@ def receiver() -> Iterator[Receiver]:
 def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_killed(
     new_cluster: Callable[..., Cluster], receiver: Receiver
 ):
-    cluster = new_cluster(executors=1, master_config={"job-backoff": {"max-try-time": 1}})
+    cluster = new_cluster(executors=1)
     client, receiver.status = cluster.client(), 302  # a redirect to a page that says 200
     file = str(REPOSITORY / "examples" / "nightly.toml")
     create = ("schedule", "create", "nightly", "--cron", "30 2 * * *", "--paused", "--file", file)
@@ -124,7 +124,7 @@ def test_secrets_commands_and_jobs_follow_a_job(
 
     first = client.submit(tiflow.load_job(tmp_path / "first.toml", id="first"))
     command = ["sh", "-c", 'echo "$TIFLOW_EVENT" > "$0"', tmp_path / "event.json"]
-    stuck = client.run_command(["true"], selectors=["gpu"], queue_timeout_s=0.01, on_failure=command)
+    stuck = client.run_command(["true"], selectors=["gpu"], expires=0.01, on_failure=command)
 
     assert [result.group for result in first.results()] == ["main"]
     second = client.job(first.info().follow_up.id)
@@ -138,7 +138,7 @@ def test_secrets_commands_and_jobs_follow_a_job(
     )
     eventually(lambda: (found := stuck.info().follow_up) and found.state == "succeeded")
     event = json.loads((tmp_path / "event.json").read_text())
-    assert (event["state"], event["started_at_ms"], "queue-timeout" in event["error"]) == ("failed", None, True)
+    assert (event["state"], event["started_at_ms"], "expires" in event["error"]) == ("failed", None, True)
 
 
 @pytest.mark.parametrize("answer", [b"POST /T0PSECRET\r\n", b"HTTP/1.1 302 x\r\nLocation: http://[T0PSECRET\r\n\r\n"])

@@ -40,9 +40,7 @@ class Job:
         start, end = (f"curl -s '{url}?{kind}={{index}}'" for kind in ("start", "end"))
         script = f"released() (curl -sf {url}); {start}; {while_held}; {end}"
         # with more than one attempt, an interrupted task would run again
-        job = (
-            f'id = "{id}"\ntype = "command"\nargv = {json.dumps(["sh", "-c", script])}\ncount = {count}\nattempts = 3'
-        )
+        job = f'id = "{id}"\nargv = {json.dumps(["sh", "-c", script])}\ncount = {count}\nretries = 2'
         release.tiflow("job", "submit", "/dev/stdin", input=f"{job}\n{settings}")
 
     def marks(self, kind: str) -> Counter[int]:

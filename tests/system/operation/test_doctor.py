@@ -37,7 +37,7 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     job = client.run_command(
         leak,
         env={"OF_JOB": "planted-env"},
-        retry=tiflow.RetryPolicy(attempts=1),
+        retries=0,
         id="leaks",
         labels={"db_password": "planted-label"},
     )

@@ -48,7 +48,7 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
     config = {"keepalive-ttl": "60s", "metadata": {"retention": "1h"}}
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config=config)
     client = cluster.client(timeout=120)
-    client.run_command(["false"], id="failed", retries_max=0).wait()
+    client.run_command(["false"], id="failed", retries=0).wait()
     client.run_command(["true"], id="ended").wait()
     client.submit(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
     for id in ("waiting", "fill"):

@@ -118,7 +118,7 @@ def test_a_missing_master_is_reported_at_once(tmp_path: Path):
 
 def test_the_error_names_an_unknown_job_and_an_invalid_job_file(cluster: Cluster):
     (cluster.directory / "bad.toml").write_text('type = "pyton"\ncount = 3\n')
-    (cluster.directory / "none.toml").write_text('type = "python"\ncount = 3\n')
+    (cluster.directory / "none.toml").write_text("count = 3\n")
 
     unknown = cluster.cli("job", "get", "nope")
     typo = cluster.cli("job", "run", "bad.toml")

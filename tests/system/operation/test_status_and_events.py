@@ -42,7 +42,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
 
     shows("status", 0, "healthy", f"{first} leader", "1 alive")
     shows("raft status", 0, "a majority needs any 2 of the 3 masters")
-    client.run_command(["sh", "-c", "echo no file >&2; exit 3"], id="a", retry=tiflow.RetryPolicy(attempts=1)).wait()
+    client.run_command(["sh", "-c", "echo no file >&2; exit 3"], id="a", retries=0).wait()
     shows("status", 0, "needs attention", "job a failed", "tiflow job errors a")
     shows("events --job a", 0, "submitted 1 task;", "failed exit code 3: no file")
     eventually(lambda: "a failed" in followed("job"))

@@ -66,7 +66,7 @@ def test_a_trace_has_the_steps_and_the_outcome_of_an_attempt(receiver: Receiver,
     cluster = start(new_cluster, receiver, 1)
     client = cluster.client()
     script = "echo $TRACEPARENT; sleep 0.1; [ $TIFLOW_ATTEMPT = 2 ] || exit 3"
-    job = client.run_command(["sh", "-c", script], retry=tiflow.RetryPolicy(backoff_s=0.01))
+    job = client.run_command(["sh", "-c", script], retries=2, backoff=0.01)
     job.wait()
     first, second = (receiver.trace(traceparent(job, attempt)) for attempt in (1, 2))
     assert (list(first), list(second)) == ([*STEPS, "task"], [*STEPS[3:], "task"])

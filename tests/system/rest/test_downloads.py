@@ -101,7 +101,7 @@ def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
     cluster.add_executor("leaves", labels={"leaves": "yes"})
     items = ["print('hi')", "'x' * 999", "(1, 2)", "b'x'", "'x' * 2**21", "[0] * 60000", "1 / 0"]
     client = cluster.client()
-    client.run_python("builtins:eval", items, id="values", selectors=["leaves"], retries_max=0)
+    client.run_python("builtins:eval", items, id="values", selectors=["leaves"], retries=0)
 
     def lines(query: str = "") -> list[dict]:
         return [json.loads(line) for line in get(cluster, f"jobs/values/results?{query}").splitlines()]

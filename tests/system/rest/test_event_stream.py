@@ -19,7 +19,7 @@ def test_a_stream_continues_at_a_master_without_a_leader_and_with_archived_jobs(
         http("POST", "jobs", WAITS | {"id": "seen"})
         rows = [job | {"waiting": [], "explanations": []} for job in http("GET", "jobs")["jobs"]]
         assert [event["job"] for event in first.next()] == rows
-    http("POST", "jobs", {"id": "missed", "argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "attempts": 1})
+    http("POST", "jobs", {"id": "missed", "argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0})
     eventually(lambda: http("GET", "cluster?consistency=stale")["archived"])
     for bad in ("", "topic=job", "topic=jobs,executors", "topic=jobs&after=-1"):
         assert http.send("GET", f"events?{bad}")[0] == 400

@@ -14,7 +14,6 @@ from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.cli.main import main
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.spec.model import RetryPolicy
 
 ESCAPES = "\x1b]0;owned\x07\x1b[2J\x9b1m\u202e\r."
 TASKS = """
@@ -60,7 +59,7 @@ def test_commands_escape_the_text_of_tasks_and_executors(
         return "".join(capsys.readouterr())
 
     client = target.client()
-    job = client.run_python("evil:fail", [ESCAPES], path=target.directory, id="x", retry=RetryPolicy(attempts=1))
+    job = client.run_python("evil:fail", [ESCAPES], path=target.directory, id="x", retries=0)
     job.wait(timeout_s=60)
     commands = [f"job {name} x" for name in ("get", "events", "tasks", "results", "wait", "explain")]
     commands = ["executor list", "cluster status", "status", "events", "job list", *commands]

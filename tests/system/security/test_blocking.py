@@ -28,7 +28,7 @@ def test_own_uids_are_not_reused_and_cannot_splice_into_their_output():
         cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))
         client = cluster.client()
         uids = client.run_command(["id", "-u"], count=3, result="stdout").results()
-        (spliced,) = client.run_python("builtins:exec", [SPLICE], retries_max=0).results(outcomes=True)
+        (spliced,) = client.run_python("builtins:exec", [SPLICE], retries=0).results(outcomes=True)
 
         assert len({one.value for one in uids}) == 3
         assert f"errno {errno.EINVAL}" in spliced.error

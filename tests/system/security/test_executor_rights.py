@@ -172,7 +172,7 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
         f"cd {tmp_path}; trap '' TERM; cp $TIFLOW_TOKEN_FILE new; mv new token; until [ -e end ]; do sleep .1; done"
     )
     job, theirs = (
-        callers.admin.run_command(["sh", "-c", one], project=name, grace_s=3_600)
+        callers.admin.run_command(["sh", "-c", one], project=name, grace=3_600)
         for one, name in ((script, "red"), ("sleep 600", "blue"))
     )
     token = eventually((tmp_path / "token").read_text, retry=(OSError,))

@@ -10,7 +10,7 @@ def test_an_executor_survives_odd_names_and_deep_trees():
     with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
         client, data = cluster.client(), cluster.data_dir("e1")
         odd = f"mkdir -p {deep}; cd {data}; mkdir -p work/{deep} logs/1/{deep} results/{'9' * 30} results/²"
-        assert client.run_command(["sh", "-ec", odd], outputs=["**"], retries_max=0).wait(timeout_s=60).ended
+        assert client.run_command(["sh", "-ec", odd], outputs=["**"], retries=0).wait(timeout_s=60).ended
         assert (data / "work" / "a").exists()
 
         cluster.restart("e1")
@@ -27,6 +27,6 @@ def test_the_files_of_a_job_are_listed_despite_odd_directories_among_them():
         job.wait(timeout_s=60)
         names = f"main/odd main/1 main/1.x main/².1 main/{2**32}.1 main/0.{'9' * 30} $(printf '\\377')/0.1"
         odd = f"cd {cluster.data_dir('e1')}/files/{job.uid}; mkdir -p {names}"
-        assert client.run_command(["sh", "-ec", odd], retries_max=0).wait(timeout_s=60).state == "succeeded"
+        assert client.run_command(["sh", "-ec", odd], retries=0).wait(timeout_s=60).state == "succeeded"
 
         assert [file.name for file in client.files(job.id)] == ["report"]

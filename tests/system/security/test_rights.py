@@ -194,7 +194,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
 def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Callers):
     admin, submitter = callers.admin, callers.client(callers.token("submitter", "green"))
     viewer, before = callers.client(callers.token("viewer", "green")), admin.cluster_status().archived
-    theirs: dict[str, Any] = {"project": "red", "labels": {"project": "green"}, "retry": tiflow.RetryPolicy(1)}
+    theirs: dict[str, Any] = {"project": "red", "labels": {"project": "green"}, "retries": 0}
     first = submitter.run_command(["true"], items=["hunter2"], env={"PASSWORD": "hunter2"})
     for number in range(5):
         admin.run_command(["false"], id=f"hidden-{number}", **theirs).wait()

@@ -356,6 +356,6 @@ def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
     patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
     config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
     with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:
-        job = cluster.client().run_command([sys.executable, "-c", code], result="stdout", retries_max=0)
+        job = cluster.client().run_command([sys.executable, "-c", code], result="stdout", retries=0)
 
         assert [result.value for result in job.results()] == ["3\n"]

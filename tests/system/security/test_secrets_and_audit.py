@@ -17,7 +17,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
 PASSWORD = "hunter2-" + "9f3a"
-ONCE = {"project": "payroll", "retry": tiflow.RetryPolicy(1), "secrets": {"DB": "payroll/db"}}
+ONCE = {"project": "payroll", "retries": 0, "secrets": {"DB": "payroll/db"}}
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cl
         pool.submit(os.getenv, "DB").result()
 
     def read(path: str) -> str:
-        return client.run(os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retry=ONCE["retry"])
+        return client.run(os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retries=0)
 
     assert read("default/key") == "file of default"
     with pytest.raises(tiflow.TaskFailed, match="is not allowed for project default"):

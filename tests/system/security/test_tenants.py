@@ -161,7 +161,7 @@ def test_rest_and_the_hints_of_commands_name_the_right_job(
     with pytest.raises(tiflow.FailedPrecondition, match="`tiflow job retry default:same`"):
         client.restart("default:same")
 
-    (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nattempts = 1\n')
+    (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nretries = 0\n')
     done = cluster.cli("job", "run", "fails.toml", "--id", "fails", "--project", name)
     hint = re.search("`tiflow (job logs .*?)`", done.stdout + done.stderr)
     assert hint

@@ -28,14 +28,14 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
         metadata_url=f"mysql+pymysql://{LOGIN}/db?passwd={SECRET}",
         env={"UV_HTTP_RETRIES": "0"},
     ) as cluster:
-        admin, once = cluster.client(), tiflow.RetryPolicy(1)
+        admin = cluster.client()
         viewer = cluster.client(token=admin.tokens.create("guest", "viewer"))
         wheel = "private-1.0-py3-none-any.whl"
         packages = f"private @ http://{LOGIN}/{wheel}", f"private @ http://127.0.0.1:1/{wheel}?sig={SECRET}", "other"
-        hook = {"url": f"http://{LOGIN}/?token={SECRET}", "attempts": 1}
+        hook = {"url": f"http://{LOGIN}/?token={SECRET}", "retries": 0}
         for package in packages:
-            admin.run_command(["true", package], env=[package], retry=once, on_failure=hook).wait(timeout_s=120)
-        large = admin.run_python("builtins:bytes", [1_000], retry=once)
+            admin.run_command(["true", package], packages=[package], retries=0, on_failure=hook).wait(timeout_s=120)
+        large = admin.run_python("builtins:bytes", [1_000], retries=0)
         assert large.wait(timeout_s=60).state == "succeeded"
         eventually(lambda: sum(job.state == "failed" for job in viewer.list()) == 2 * len(packages))
 

@@ -34,7 +34,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST)
     )
     client = cluster.client()
-    client.run_command(["false"], id="failed", retries_max=0).wait(timeout_s=30)
+    client.run_command(["false"], id="failed", retries=0).wait(timeout_s=30)
     client.run_python("operator:neg", [1], id="succeeded").wait(timeout_s=30)
     eventually(lambda: client.cluster_status().archived == 2)
     before = client.get("succeeded"), list(client.events("succeeded"))

@@ -63,7 +63,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     good = client.run_python("builtins:bytes", values, id="good")
     good.wait()
     script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
-    bad = client.run_command(["sh", "-c", script], count=2, id="bad", retries_max=0)
+    bad = client.run_command(["sh", "-c", script], count=2, id="bad", retries=0)
     large = client.run_python("builtins:bytes", [9_000], id="large")
     submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)

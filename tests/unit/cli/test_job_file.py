@@ -11,7 +11,7 @@ from tiflow.cli.common.job_file import errors_name
 from tiflow.client.submission import check
 from tiflow.errors import InvalidArgument
 from tiflow.framework import JobMaster, types
-from tiflow.spec.job_file import LimitsFile, load_job
+from tiflow.spec.job_file import load_job
 from tiflow.spec.model import (
     After,
     Command,
@@ -53,7 +53,7 @@ def test_every_limit_of_a_job_file_has_an_effect(tmp_path: Path):
     assert values.keys() == {name.replace("_", "-") for name in LimitsFile.__struct_fields__}
 
     for key, value in values.items():
-        limits = load_job(write(tmp_path, f'argv = ["true"]\n[limits]\n{key} = {value}')).groups[0].limits
+        limits = load_job(write(tmp_path, f'argv = ["true"]\n[ulimits]\n{key} = {value}')).groups[0].limits
         assert limits != Limits(), key
 
 
@@ -63,11 +63,10 @@ def test_a_python_job(tmp_path: Path):
             tmp_path,
             """
             id = "words"
-            type = "python"
             function = "wordcount:count_words"
             path = [".", "lib"]
             items = ["a", {b = 1}, [2, 3.5]]
-            attempts = 5
+            retries = 4
             backoff = "2s"
             timeout = "30s"
             grace = "0s"
@@ -161,7 +160,7 @@ def test_who_wants_outputs_gets_a_directory_of_its_own(tmp_path: Path):
 
 
 def test_limits_of_an_attempt(tmp_path: Path):
-    limits = '[limits]\nmemory = "1.5GiB"\nopen-files = 64\noutput = "10MiB"'
+    limits = '[ulimits]\nmemory = "1.5GiB"\nopen-files = 64\noutput = "10MiB"'
     alone = load_job(write(tmp_path, f'argv = ["true"]\n{limits}'))
     several = load_job(write(tmp_path, f'[[group]]\nargv = ["true"]\n{limits.replace("[", "[group.")}'))
 
@@ -182,7 +181,7 @@ def test_limits_of_an_attempt(tmp_path: Path):
 )
 def test_a_limit_that_cannot_be_is_named(tmp_path: Path, limits: str, message: str):
     with pytest.raises(InvalidArgument) as refusal:
-        submit(write(tmp_path, f'argv = ["true"]\n[limits]\n{limits}'))
+        submit(write(tmp_path, f'argv = ["true"]\n[ulimits]\n{limits}'))
 
     assert f": {message}" in str(refusal.value)
 
@@ -195,13 +194,13 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
             id = "j"
             retries-max = 100
             max-failures = 5
-            job-timeout = "1h"
-            queue-timeout = "10m"
+            deadline = "1h"
+            expires = "10m"
             on-lost-result = "fail"
             [[group]]
             name = "a"
             argv = ["true"]
-            attempts = 4
+            retries = 3
             backoff = "1s"
             backoff-max = "1m"
             backoff-multiplier = 1.5
@@ -279,7 +278,7 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\nfunction = 'm:f'", 'argv: has no effect with type = "python"'),
         ("argv = ['a']\nitems = [1]\ncount = 2", "items and count: both set the number of tasks"),
         ("argv = ['a']\ncount = 10000001", "count = 10000001: must be between 0 and 10000000"),
-        ("argv = ['a']\nattempts = 601", "attempts = 601: must be between 1 and 600"),
+        ("argv = ['a']\nretries = 600", "retries = 600: must be between 1 and 600"),
         ("argv = ['a']\nattempts = -1", "attempts = -1: must be between 1 and 600"),
         ("argv = ['a']\nbackoff-multiplier = 0.5", "backoff-multiplier = 0.5: must be between 1 and 10"),
         ("argv = ['a']\nbackoff-multiplier = nan", "backoff-multiplier = NaN: must be between 1 and 10"),
@@ -297,8 +296,8 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\nmax-failures = -1", "max-failures = -1: must be between 0 and 10000000"),
         ("argv = ['a']\nretries-max = -1", "retries-max = -1: must be between 0 and 1000000000"),
         ("argv = ['a']\non-lost-result = 'weep'", 'on-lost-result = "weep": must be one of rerun, fail'),
-        ("argv = ['a']\njob-timeout = '31 w'", 'job-timeout = "31 w": is not a duration'),
-        ("argv = ['a']\nqueue-timeout = '721h'", 'queue-timeout = "721h": must be between 0ms and 720h'),
+        ("argv = ['a']\ndeadline = '31 w'", 'deadline = "31 w": is not a duration'),
+        ("argv = ['a']\nexpires = '721h'", 'expires = "721h": must be between 0ms and 720h'),
         ("argv = ['a']\nattempts = '3'", 'attempts = "3": must be a whole number'),
         ("argv = ['a']\nbackoff = '1 day'", 'backoff = "1 day": is not a duration'),
         ("argv = ['a']\npriority = 101", "priority = 101: must be between 0 and 100"),
@@ -361,7 +360,7 @@ def test_the_examples_are_good(name: str):
         ),
         ("[[group]]\nargs = ['a']", "unknown key group[0].args"),
         ("[[group]]\nfunction = 3", "group[0].function = 3: must be a string"),
-        ("attempts = 2\n[[group]]\nargv = ['a']", "attempts: has no effect outside of [[group]]; move it into"),
+        ("retries = 1\n[[group]]\nargv = ['a']", "attempts: has no effect outside of [[group]]; move it into"),
         ("argv", "is not TOML"),
     ],
 )
@@ -399,13 +398,13 @@ def test_a_framework_job(tmp_path: Path):
             path = ["lib"]
             selectors = ["zone=eu"]
             resources = { cpu = 0.5 }
-            attempts = 7
+            retries = 6
             backoff = "2s"
             final-errors = ["KeyError"]
             grace = "20s"
             project = "team"
             priority = 60
-            job-timeout = "1h"
+            deadline = "1h"
             max-failures = 3
             labels = { owner = "me" }
 

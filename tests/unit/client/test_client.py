@@ -53,9 +53,7 @@ def lose_connection(context: Any) -> None:
 
 
 def test_a_job_with_calls_of_a_function_is_submitted(client: Client, master: Any):
-    job = client.run_python(
-        "wordcount:count_words", range(300), path="examples", id="wc", retry=RetryPolicy(5), timeout_s=1.5
-    )
+    job = client.run_python("wordcount:count_words", range(300), path="examples", id="wc", retries=4, timeout=1.5)
 
     assert (job.id, job.uid) == ("wc", 1)
     group = master.specs["wc"].groups[0]
@@ -82,7 +80,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         "selectors": ["zone=eu"],
         "resources": {"gpu": 1},
         "placement": tiflow.PlacementPolicy(max_per_executor=1),
-        "retry": tiflow.RetryPolicy(attempts=2, backoff_s=0.5),
+        "retries": 0,
         "timeout_s": 1.5,
         "grace_s": 2,
         "limits": tiflow.Limits(memory_bytes=1 << 30),
@@ -149,7 +147,7 @@ def test_an_invalid_config_is_refused_before_it_is_sent(client: Client, master: 
     [
         ({"selectors": ["node~("]}, "selectors: the regex '\\(' does not compile"),
         ({"timeout_s": -1}, "timeout_s = -1: must be between 0 and"),
-        ({"retry": RetryPolicy(attempts=601)}, "retry.attempts = 601: must be between 1 and 600"),
+        ({"retries": 0}, "retry.attempts = 601: must be between 1 and 600"),
     ],
 )
 def test_options_of_a_pool_are_checked_before_it_is_submitted(
@@ -196,9 +194,9 @@ def test_a_reported_status_is_decoded_as_a_table(report: bytes, status: dict[str
 
 
 def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
-    assert master.specs[client.run_command(["true"], timeout_s=0.0004).id].groups[0].timeout_ms == 1
+    assert master.specs[client.run_command(["true"], timeout=0.0004).id].groups[0].timeout_ms == 1
     with pytest.raises(InvalidArgument, match="timeout"):
-        client.run_command(["true"], job_timeout_s=-0.0004)
+        client.run_command(["true"], deadline=-0.0004)
 
 
 def test_missing_options_are_left_to_the_masters(client: Client, master: Any):
@@ -206,11 +204,11 @@ def test_missing_options_are_left_to_the_masters(client: Client, master: Any):
     limited = master.specs[
         client.run_command(
             ["true"],
-            retry=RetryPolicy(final_exit_codes=(2, -9)),
-            job_timeout_s=60,
-            queue_timeout_s=0.5,
+            retries=2,
+            deadline=60,
+            expires=0.5,
             max_failures=3,
-            retries_max=0,
+            retries=0,
         ).id
     ]
 

@@ -4,7 +4,6 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from tiflow.spec.env_option import parse_env
 
 from tiflow.client import options
 from tiflow.client.calls.pool_output import ShownOutput
@@ -14,6 +13,7 @@ from tiflow.client.shipping.package_files import read_package_files
 from tiflow.errors import InvalidArgument
 from tiflow.exec.prepare.envs.build import _reason
 from tiflow.spec.model import Command
+from tiflow.spec.packages import parse_packages
 
 LOCK = """
 [[package]]
@@ -69,8 +69,8 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch):
 @pytest.mark.parametrize(("env", "text"), [("environment.yml", "conda"), (["requirements.txt"], "without a list")])
 def test_files_are_not_taken_for_packages(env: object, text: str):
     with pytest.raises(InvalidArgument, match=text):
-        parse_env(env, "/")
-    assert parse_env(["ruamel.yaml"], "/").requirements == ("ruamel.yaml",)
+        parse_packages(env, "/")
+    assert parse_packages(["ruamel.yaml"], "/").requirements == ("ruamel.yaml",)
 
 
 def test_a_build_that_fails_without_an_error_line_keeps_its_reason():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow import InvalidArgument, RetryPolicy, testing
+from tiflow import InvalidArgument, testing
 from tiflow.framework import JobMaster, Worker, WorkerSpec
 
 
@@ -101,7 +101,7 @@ def test_a_worker_that_is_declared_again_while_it_stops_runs_again():
         ({"b": WorkerSpec(kind="other")}, "must be one of the kinds"),
         ({"b": WorkerSpec(selectors="zone=eu")}, "must be a list"),
         ({"b": WorkerSpec(resources={"memory": "much"})}, "memory"),
-        ({"b": WorkerSpec(retry=RetryPolicy(attempts=-1))}, "attempts"),
+        ({"b": WorkerSpec(retries=-2)}, "attempts"),
         ({f"w{n}": {} for n in range(1_000)}, "at most 999 workers"),
     ],
 )
@@ -116,7 +116,7 @@ def test_an_invalid_declaration_changes_nothing(workers: Any, text: str):
                 return str(error), self.workers["a"].state
 
     async def scenario() -> None:
-        async with testing.Job(Master, retry=RetryPolicy(attempts=1)) as job:
+        async with testing.Job(Master, retries=0) as job:
             error, state = await job.result()
             assert (text in error, state) == (True, "running"), error
 
@@ -160,7 +160,7 @@ def test_a_promise_is_not_broken_while_set_workers_waits_for_the_masters():
             self.expect_progress(None)
 
     async def scenario() -> None:
-        async with testing.Job(Master, latency_s=100, retry=RetryPolicy(attempts=1)) as job:
+        async with testing.Job(Master, latency_s=100, retries=0) as job:
             await job.ended()
             assert not job.error
 
@@ -180,7 +180,7 @@ def test_a_promise_is_broken_by_the_member_but_not_by_a_slow_database(latency_s:
             await asyncio.sleep(100)
 
     async def scenario() -> None:
-        async with testing.Job(Master, latency_s=latency_s, retry=RetryPolicy(attempts=1)) as job:
+        async with testing.Job(Master, latency_s=latency_s, retries=0) as job:
             await job.ended()
             assert job.error == "its job master failed: stuck: no progress within the promised 10 s" * stuck
 

@@ -15,7 +15,6 @@ from tiflow import testing
 from tiflow.errors import NotFound, Unavailable
 from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
 from tiflow.framework.mailbox import QUEUE_MESSAGES_MAX
-from tiflow.spec.model import RetryPolicy
 
 
 class Counter(Worker):
@@ -334,7 +333,7 @@ def test_a_job_master_can_fail_the_job_when_a_worker_has_failed_for_good():
         worker = Broken
 
         async def run(self) -> None:
-            await self.set_workers({"w": WorkerSpec(retry=RetryPolicy(3, 10))})
+            await self.set_workers({"w": WorkerSpec(retries=2, backoff=10)})
             await self.workers_ended()
 
         async def on_failed(self, worker: WorkerView) -> None:
@@ -366,7 +365,7 @@ def test_an_invalid_call_fails_the_job_with_an_error_that_names_the_argument(cal
             await call(self)
 
     async def scenario() -> None:
-        async with testing.Job(Master, retry=RetryPolicy(attempts=1)) as job:
+        async with testing.Job(Master, retries=0) as job:
             assert await job.ended() == "failed"
             assert text in job.error
 
@@ -392,7 +391,7 @@ def test_invalid_statuses_metrics_and_routes_are_rejected(show: Any, text: str):
             show(self)
 
     async def scenario() -> None:
-        async with testing.Job(Master, retry=RetryPolicy(attempts=1)) as job:
+        async with testing.Job(Master, retries=0) as job:
             assert await job.ended() == "failed"
             assert text in job.error
 

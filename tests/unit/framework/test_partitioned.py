@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow import RetryPolicy, testing
+from tiflow import testing
 from tiflow.framework import Done, Partitioned, ranges
 
 
@@ -92,7 +92,7 @@ def test_mistakes_fail_the_job_with_the_reason(config: Any, partitions: Any, ste
     wrong = type("Wrong", (Partitioned,), {"partitions": lambda job: partitions, "step": lambda job, *_: step(job)})
 
     async def scenario() -> None:
-        async with testing.Job(wrong, config, retry=RetryPolicy(attempts=1)) as job:
+        async with testing.Job(wrong, config, retries=0) as job:
             assert await job.ended() == "failed"
             assert text in job.error
 

@@ -279,7 +279,7 @@ def test_a_job_that_exceeds_its_timeout_fails(cluster):
     assert cluster.apply(ExpireJob(job.uid)) == "", "its deadline has not passed"
     cluster.now_ms += 1
     assert late(cluster) == [job.uid]
-    assert cluster.apply(ExpireJob(job.uid)) == "timed out after 10000 ms (job-timeout)"
+    assert cluster.apply(ExpireJob(job.uid)) == "timed out after 10000 ms (deadline)"
 
     assert cluster.status(job) is JobState.CANCELING
     assert not late(cluster)
@@ -297,7 +297,7 @@ def test_a_job_fails_if_no_task_is_placed_within_its_queue_timeout(cluster):
     cluster.now_ms += 500
 
     assert late(cluster) == [waiting.uid]
-    assert "without a placed task (queue-timeout)" in cluster.apply(ExpireJob(waiting.uid))
+    assert "without a placed task (expires)" in cluster.apply(ExpireJob(waiting.uid))
     assert cluster.status(waiting) is JobState.FAILED
     assert cluster.apply(ExpireJob(placed.uid)) == ""
 

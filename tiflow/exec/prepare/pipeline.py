@@ -17,7 +17,9 @@ from tiflow.exec.prepare.project_groups import ProjectGroups
 from tiflow.exec.prepare.step import STEP_ERRORS, NotYet, bugs_fail_tasks, current_activities
 from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.rpc import api
+from tiflow.spec import placeholders
 from tiflow.spec.failures import CannotRun, cut
+from tiflow.spec.model import Python
 
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
@@ -84,6 +86,18 @@ class Preparer:
         agent.not_prepared(assignment.placement, text, final=isinstance(error, CannotRun))
         self._perform(())
 
+    def _with_expanded_env(self, assignment: Assignment) -> Assignment:
+        """Expand the variables in `env` of a function. Commands do that for each task, together with their item."""
+        spec = assignment.spec
+        if not isinstance(spec.work, Python) or not spec.env:
+            return assignment
+        variables = self._context.settings.env | self._context.cluster.variables | assignment.variables
+        try:
+            env = {name: placeholders.expand(name, value, variables) for name, value in spec.env.items()}
+        except ValueError as error:
+            raise CannotRun(str(error)) from None
+        return replace(assignment, spec=replace(spec, env=env))
+
     async def _run_steps(self, assignment: Assignment) -> tuple[Assignment, Exception | None]:
         try:
             with bugs_fail_tasks(assignment.job_id):
@@ -91,6 +105,7 @@ class Preparer:
                 assignment = await self.task_files.prepare(assignment)
                 assignment = await self._environments.prepare(assignment)
                 assignment = await self._project_groups.prepare(assignment)
+                assignment = self._with_expanded_env(assignment)
         except STEP_ERRORS as error:
             return assignment, error
         return assignment, None

@@ -10,7 +10,7 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.outbox import Batch, Report
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.model import Command, GroupSpec
 from tiflow.spec.rules import check_id
 
 _encode = msgpack.Encoder().encode
@@ -76,4 +76,6 @@ def event(report: Report) -> pb.TaskEvent:
 
 
 def _needs_preparation(spec: GroupSpec) -> bool:
+    if not isinstance(spec.work, Command) and any("$" in value for value in spec.env.values()):
+        return True
     return bool(spec.attachments) or spec.files is not None or spec.packages is not None

@@ -13,7 +13,6 @@ from packages.replicate.tests.system.load import Load
 from packages.replicate.tests.system.servers import start_servers
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.mysql import require_server
-from tiflow import RetryPolicy
 
 ROWS = 10_000
 WITHIN_S = 30
@@ -42,7 +41,7 @@ def test_the_target_equals_the_source_whichever_process_is_killed(new_cluster: C
         # The copy ends only if the job applies changes faster than they are written.
         rate = 50 / SLOWDOWN
         with Load([source], ROWS, seed=1, rate=rate, large_every_s=10 * SLOWDOWN, ddl_every_s=0.5 * SLOWDOWN) as load:
-            job = Job(cluster, servers, retry=RetryPolicy(backoff_s=0.05))
+            job = Job(cluster, servers, backoff=0.05)
             job.wait("the copy", lambda: job.running("chunks-"), WITHIN_S)
             for kind in "chunk-worker", *(kind for kind in KILLS if kind != "chunk-worker"):
                 kill(job, kind)

@@ -1,0 +1,45 @@
+"""The one set of options."""
+
+from datetime import timedelta
+
+import pytest
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec import options, placeholders
+from tiflow.spec.job_file import parse_job, with_options
+from tiflow.spec.model import DEFAULT_RETRY
+
+
+def test_each_option_has_a_check():
+    assert list(options.Options.__annotations__) == list(options.KINDS)
+
+
+def test_python_and_job_files_give_the_same_job():
+    file = {"argv": ["a"], "retries": 2, "timeout": "90s", "ulimits": {"open-files": 99, "memory": "1GiB"}}
+    python = {"retries": 2, "timeout": timedelta(seconds=90), "ulimits": {"open_files": 99, "memory": 1 << 30}}
+
+    assert parse_job(file, "job", None) == with_options(parse_job({"argv": ["a"]}, "job", None), python)
+
+
+def test_an_explicit_backoff_wins_over_the_default_limit():
+    policy = options.retry_policy({"retries": 1, "backoff": "1h"}).with_defaults(DEFAULT_RETRY)
+
+    assert policy.backoff_after_s(1) == 3_600
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "place"),
+    [("id", "x", options.SUBMIT), ("cron", "* * * * *", options.START), ("isolated", True, options.COMMAND)],
+)
+def test_an_option_that_cannot_apply_is_refused_by_name(name, value, place):
+    with pytest.raises(InvalidArgument, match=f"{name}: does not apply to"):
+        options.check_options({name: value}, place)
+
+
+def test_variables_are_expanded_once_and_must_be_set():
+    def fill(text: str) -> str:
+        return placeholders.fill(text, "$A", 0)
+
+    assert placeholders.expand("X", "$A:${A}:$$A:{item}", {"A": "{item}"}, fill) == "{item}:{item}:$A:$A"
+    with pytest.raises(ValueError, match=r"env.X: \$B is not set"):
+        placeholders.expand("X", "$B", {})
