@@ -643,6 +643,8 @@ class JobMethods(ClusterMethods, Connection):
         collector = Collector(watch, fetch, states, calls.decode if pickles else decode_plain)
         try:
             for result in collector.ordered() if ordered else collector.arrivals():
+                if not outcomes and result.exception is not None:
+                    raise result.exception
                 if not (outcomes or result.ok):
                     raise TaskFailed(hints.with_own_versions(result.error), id, result.group, result.index)
                 yield result

@@ -8,13 +8,15 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
-from tiflow.python.encoding import NoJson
-from tiflow.spec.failures import describe_with
-from tiflow.spec.model import MASTER_GROUP, decode_results
+from tiflow.errors import RemoteError
+from tiflow.python.encoding import NoJson, decode_plain
+from tiflow.spec.failures import describe
+from tiflow.spec.model import MASTER_GROUP, decode_exception, decode_results
 from tiflow.views.records import Ended, JobUpdate
 
 FETCH_THREADS = 8
@@ -34,9 +36,23 @@ class Result:
     attempt: int  #: number of the last attempt; 0 if unknown, for example for canceled tasks
     state: str  #: succeeded, failed, canceled or skipped
 
-    def __init__(self, group: str, index: int, value: Any, error: str, attempt: int, state: str) -> None:
+    #: what the function has raised, with its own type or as a RemoteError; None after a success, crash or timeout
+    exception: BaseException | None = field(compare=False)
+
+    def __init__(
+        self,
+        group: str,
+        index: int,
+        value: Any,
+        error: str,
+        attempt: int,
+        state: str,
+        exception: BaseException | None = None,
+    ) -> None:
         # three times as fast as the generated method of a frozen class
-        self.__dict__.update(group=group, index=index, value=value, error=error, attempt=attempt, state=state)
+        self.__dict__.update(
+            group=group, index=index, value=value, error=error, attempt=attempt, state=state, exception=exception
+        )
 
     @property
     def ok(self) -> bool:
@@ -45,7 +61,7 @@ class Result:
 
 
 Key: TypeAlias = tuple[str, int]  #: (group, index)
-Encoded: TypeAlias = tuple[bytes, int]  #: (encoded value, attempt)
+Encoded: TypeAlias = tuple[bytes, int, str]  #: (encoded outcome, attempt, the error if it is an exception)
 
 
 class Collector:
@@ -186,7 +202,9 @@ class Collector:
         if self._done[key[0]][key[1]]:
             return None
         if isinstance(fetched, bytes):
-            return self._finish(key, (fetched, kept.attempt))
+            return self._finish(key, (fetched, kept.attempt, kept.error))
+        if isinstance(fetched, str) and kept.error:  # only the description of the exception is left
+            return self._finish(key, (b"", kept.attempt, kept.error))
         if isinstance(fetched, str):
             while self._job_ended and self._results.get(key) is kept and self._read_update():
                 pass  # a later row has the result if another reader had the task run again
@@ -224,17 +242,17 @@ class Collector:
         self._done[key[0]][key[1]] = 1
         if isinstance(result, Result):
             return result
-        data, attempt = result
+        data, attempt, raised = result
+        if raised:
+            return Result(*key, None, raised, attempt, "failed", _load_exception(data, raised))
         try:
             return Result(*key, self._decode(data) if data else None, "", attempt, "succeeded")
         except NoJson as error:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
             return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
-            from tiflow.python import hints
-
-            reason = describe_with(error, hints.for_result(error, data))
-            return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed")
+            reason = "; ".join([describe(error), *getattr(error, "__notes__", ())])
+            return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed", error)
 
     def _read_update(self) -> bool:
         """Read the next update. Return False if the job has ended and all rows were read."""
@@ -267,14 +285,26 @@ class Collector:
 
     def _add_row(self, row: Ended) -> None:
         values = decode_results(row.results) if row.results else [b""] * (row.stop - row.start)
+        if row.exception and self._decode is not decode_plain:  # an exception is a pickle
+            values = [decode_exception(row.exception)] * len(values)
         for index, value in enumerate(values, start=row.start):
             key = (row.group, index)
             if self._done[row.group][index]:
                 continue  # another client had the task run again
             self._lost.pop(key, None)
-            if row.outcome != "succeeded":
+            if row.outcome != "succeeded" and not row.exception:
                 self._results[key] = Result(*key, None, row.error or row.outcome, row.attempt, "failed")
             elif isinstance(value, bytes):
-                self._results[key] = (value, row.attempt)
+                self._results[key] = (value, row.attempt, row.error)
             else:
                 self._results[key] = Kept.of(row, index, value)
+
+
+def _load_exception(data: bytes, description: str) -> BaseException:
+    """Return the encoded exception of a task. Without valid data, only its description is known."""
+    if data:
+        from tiflow.python.raised import Raised  # readers of JSON never need it
+
+        with suppress(ValueError):
+            return Raised.decode(data).load()
+    return RemoteError(description)

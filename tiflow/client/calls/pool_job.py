@@ -33,6 +33,7 @@ from tiflow.errors import (
     NotFound,
     OutcomeUnknown,
     Rejected,
+    RemoteError,
     ResourceExhausted,
     TaskFailed,
     TiflowError,
@@ -705,7 +706,9 @@ class PoolJob:
             self._fetching_bytes += kept.size_bytes
         try:
             fetched = left or self._fetcher(kept, self._stop)
-            if isinstance(fetched, str):
+            if isinstance(fetched, str) and kept.error:
+                self._resolve(future, RemoteError(kept.error))
+            elif isinstance(fetched, str):
                 self._resolve(future, TaskFailed(fetched, self.id, kept.group, kept.index))
             elif fetched is not None:  # else the call runs again
                 self._resolve(future, fetched)
