@@ -4,9 +4,9 @@ import inspect
 from collections.abc import Iterable
 from typing import Any, cast
 
-from tiflow.client.calls.call_options import pool_options
 from tiflow.python import running
 from tiflow.python.runner import Arguments, Function, Runner, callable_of, workflow_runner
+from tiflow.spec.options import STEP, check_options
 
 
 def current_runner() -> Runner:
@@ -34,10 +34,10 @@ class _Steps:
                 return self.submit(function, [(args, kwargs)])[0].result()
 
             return result()
-        given = pool_options(options) if options else {}
+        given = check_options(options, STEP)
         return running.job.call(callable_of(function), given, args, kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         options = function.explicit_options
-        given = pool_options(options)
+        given = check_options(options, STEP)
         return [running.job.submit(callable_of(function), given, *call) for call in calls]
