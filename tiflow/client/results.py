@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
 from tiflow.errors import RemoteError
 from tiflow.python.encoding import NoJson, decode_plain
-from tiflow.spec.failures import describe
+from tiflow.spec.failures import describe_with_notes
 from tiflow.spec.model import MASTER_GROUP, decode_exception, decode_results
 from tiflow.views.records import Ended, JobUpdate
 
@@ -251,7 +251,7 @@ class Collector:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
             return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
-            reason = "; ".join([describe(error), *getattr(error, "__notes__", ())])
+            reason = describe_with_notes(error)
             return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed", error)
 
     def _read_update(self) -> bool:

@@ -18,7 +18,7 @@ from msgspec import Struct, msgpack
 from tiflow.errors import RemoteError, redact
 from tiflow.python import hints
 from tiflow.python.encoding import RAISED
-from tiflow.spec.failures import cut, describe, describe_with
+from tiflow.spec.failures import cut, describe, describe_with_notes
 from tiflow.spec.model import TRACEBACK_CHARS_MAX
 
 Mask: TypeAlias = Callable[[str], str]  #: hides the secrets in a text
@@ -51,7 +51,8 @@ class Raised(Struct, array_like=True, frozen=True):
     @classmethod
     def capture(cls, error: BaseException, mask: Mask | None = None) -> "Raised":
         """Record an exception. Its attributes that cannot be pickled become None."""
-        description = describe_with(error, hints.add_note(error))
+        hints.add_note(error)
+        description = describe_with_notes(error)
         trace = user_traceback(error, mask)
         pickles: list[bytes] = []
         link: BaseException | None = error

@@ -2,6 +2,7 @@
 
 import sys
 import traceback
+from contextlib import suppress
 
 from tiflow.errors import redact
 from tiflow.spec.model import ERROR_CHARS_MAX, RetryPolicy
@@ -49,6 +50,14 @@ def describe(error: BaseException) -> str:
 def describe_with(error: BaseException, remedy: str) -> str:
     """Like `describe`, followed by the remedy if there is one."""
     return f"{describe(error)}; {remedy}" if remedy else describe(error)
+
+
+def describe_with_notes(error: BaseException) -> str:
+    """Like `describe`, followed by the notes of the exception, which include the remedies of tiflow."""
+    parts = [describe(error)]
+    with suppress(Exception):  # the user's subclass may override anything
+        parts += [redact(note).removeprefix("tiflow: ") for note in getattr(error, "__notes__", ())]
+    return "; ".join(parts)
 
 
 def traceback_of(error: BaseException) -> str:

@@ -66,7 +66,6 @@ async def test_a_failed_task_reports_its_exception_and_its_log_has_the_traceback
         ("tasks:nothing", "module 'tasks' has no function 'nothing'"),
         ("nowhere:f", "module 'nowhere' cannot be imported: ModuleNotFoundError: No module named 'nowhere'"),
         ("tasks", "function 'tasks': must be MODULE:FUNCTION"),
-        ("tasks:odd", "the result, of type Odd, cannot be pickled: ZeroDivisionError: division by zero"),
     ],
 )
 async def test_an_error_that_a_retry_cannot_fix_is_final(start, leader, tasks, function, error):
@@ -79,6 +78,16 @@ async def test_an_error_that_a_retry_cannot_fix_is_final(start, leader, tasks, f
     assert end.kind == "failed"
     assert end.final
     assert end.error.startswith(error)
+
+
+async def test_a_result_that_cannot_be_pickled_fails_its_task(start, leader, tasks):
+    await start(leader)
+
+    leader.assign(python(1, "tasks:odd", path=[tasks]))
+    await leader.until(lambda: leader.ends())
+
+    (end,) = leader.ends().values()
+    assert end.error == "ZeroDivisionError: division by zero; the result, of type Odd, cannot be pickled"
 
 
 async def test_a_crash_fails_only_the_task_that_crashed(start, leader, tasks):

@@ -23,7 +23,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import APART_MS, JobState, TaskState
-from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, JobSpec
+from tiflow.spec.model import AMOUNT_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, GroupSpec, JobSpec, RetryPolicy
 
 
 @pytest.fixture
@@ -245,6 +245,19 @@ def test_an_executor_on_which_no_task_can_start_is_excluded_if_they_start_elsewh
     assert not cluster.state.excluded_ms(good, cluster.now_ms)
     cluster.event(placement, "succeeded")
     assert not cluster.state.excluded_ms(bad, cluster.now_ms), "a task has succeeded"
+
+
+@pytest.mark.parametrize("code", [NOT_STARTED, EXECUTOR_FAULT])
+def test_a_task_without_retries_survives_a_few_faults_of_executors(cluster, code):
+    executor = cluster.register()
+    group = GroupSpec("g", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
+    job = cluster.apply(SubmitJob(JobSpec("j", (group,)), "token", cluster.now_ms))
+
+    for attempt in range(1, LIMITS.faults_free + 2):
+        assert not cluster.state.groups[job.uid, "g"].failed
+        cluster.event(cluster.place(job, executor, 0, 1, attempt=attempt), "failed", error="no", exit_code=code)
+
+    assert cluster.state.groups[job.uid, "g"].failed == 1
 
 
 def test_a_group_that_can_start_nowhere_excludes_no_executor(cluster):
