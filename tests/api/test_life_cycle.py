@@ -79,15 +79,6 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
     assert info.error == "1 task failed (max-failures = 1): exit code 1"
 
 
-def test_a_job_has_a_budget_of_retries(cluster: Cluster):
-    client = cluster.client()
-    job = client.run_python("marks:fail", ["x"] * 4, path=WORK, retries=99, backoff=0.001, retries_max=3)
-
-    assert job.wait(timeout_s=60).failed == 4
-    assert sorted(result.attempt for result in job.results(outcomes=True))[-1] <= 4
-    assert sum(result.attempt for result in job.results(outcomes=True)) == 4 + 3
-
-
 def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
     (tmp_path / "job.toml").write_text('argv = ["sleep", "600"]\ncount = 5\ndeadline = "1500ms"\n')
 

@@ -44,11 +44,10 @@ def test_a_canceled_job_ends_even_if_its_executor_hangs(new_cluster: NewCluster,
 
 
 def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewCluster):
-    backoff = {"initial-interval": "4s", "max-try-time": 2}
-    cluster = new_cluster(executors=1, master_config={"job-backoff": backoff})
+    cluster = new_cluster(executors=1)
     client = cluster.client()
     began_s = time.monotonic()
-    failing = client.run_command(["false"])
+    failing = client.run_command(["false"], retries=1, backoff=4)
     eventually(lambda: "failed" in [step.kind for step in client.story(failing.id).steps])
     queued = client.run_command(["true"], selectors=["nowhere"], expires=2.5)
     deadline_ms = queued.info().submitted_at_ms + 2_500
@@ -64,4 +63,4 @@ def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewClust
     assert expired.ended_at_ms <= later.wait(timeout_s=60).ended_at_ms
     assert failing.wait(timeout_s=60).state == "failed"
     assert time.monotonic() - began_s > 3.0, "the backoff was not skipped"
-    assert next(failing.results(outcomes=True)).attempt == 2, "as [job-backoff] says"
+    assert next(failing.results(outcomes=True)).attempt == 2

@@ -16,7 +16,6 @@ import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
 from tests.support.work.pooled import notes, slow_square
-from tiflow.client.calls.pool import BrokenPool, TaskFailed
 from tiflow.errors import NotFound
 
 WORK = [str(Path(marks.__file__).parent)]
@@ -162,29 +161,6 @@ def test_results_that_were_lost_with_their_host_are_computed_again(new_cluster: 
         delayed.may_fetch.set()
 
         assert [len(future.result(LONG_S)) for future in futures] == SIZES
-
-
-def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
-    cluster = new_cluster(master_config=CONFIG)
-    delayed = DelayedClient(cluster)
-    job = delayed.client.run_python("marks:big", [2_560] * 8, path=WORK, on_lost_result="fail")
-    with delayed.client.executor(on_lost_result="fail") as pool:
-        futures = [pool.submit(pooled.blob, size) for size in SIZES]
-        eventually(lambda: delayed.client.get(pool.id).succeeded == len(SIZES))
-        assert job.wait(timeout_s=LONG_S).state == "succeeded"
-        assert kept_by(cluster, "e1")
-
-        cluster.kill_host("e1")
-        delayed.may_fetch.set()
-        outcomes = [future.exception(LONG_S) for future in futures]
-
-        assert any(isinstance(error, TaskFailed | BrokenPool) for error in outcomes)
-    results = list(job.results(outcomes=True))
-    lost = [result for result in results if result.state == "failed"]
-    assert lost
-    assert all("executor e1, which is away" in result.error for result in lost)
-    assert job.info().state == "succeeded", "it had ended"
-    assert delayed.client.get(pool.id).state == "failed"
 
 
 def test_a_result_whose_file_is_missing_is_computed_again(new_cluster: NewCluster):

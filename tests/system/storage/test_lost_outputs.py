@@ -3,6 +3,8 @@
 import re
 import shutil
 
+from msgspec.structs import replace
+
 from tests.support.cluster import eventually
 from tiflow.spec.job_file import parse_job
 
@@ -12,7 +14,7 @@ def test_a_task_does_not_start_if_outputs_are_lost(new_cluster):
     groups = [{"name": "a", "argv": ["touch", "file"], "count": 2, "outputs": ["*"]}]
     groups += [{"name": "wait", "argv": ["true"], "after": ["a"], "selectors": ["late"]}]
     groups += [{"name": "b", "argv": ["true"], "after": ["a", "wait"], "inputs": [{"group": "a"}]}]
-    job = cluster.client().submit(parse_job({"group": groups, "on-lost-result": "fail"}, "job", None))
+    job = cluster.client().submit(replace(parse_job({"group": groups}, "job", None), on_lost_result="fail"))
     eventually(lambda: job.info().succeeded == 2)
 
     (lost,) = cluster.directory.glob(f"**/files/{job.uid}/a/1.1")
