@@ -1,105 +1,262 @@
-"""The futures of steps, and the ways to wait for them. Each gives the same answer in each replay."""
+"""The futures of steps and signals, and how a workflow waits for them. Each answer is the same in every replay."""
 
-from collections.abc import Generator, Iterable
-from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION
-from concurrent.futures._base import DoneAndNotDoneFutures
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from bisect import insort
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Never
+from weakref import WeakSet
 
-from tiflow.python import running
-from tiflow.replay.data import Input
+from tiflow.base.values import duration_ms
+from tiflow.errors import FailedPrecondition
+from tiflow.python.future import Future
+from tiflow.replay.data import Input, Store
+from tiflow.replay.ledger import Ledger
+from tiflow.replay.perform import value_of
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import ANY, SIGNAL, SLEEP, TIMEOUT, WAIT_MS_MAX
 
-if TYPE_CHECKING:
-    from tiflow.replay.replay import Replay
+_REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
 
-class StepFuture(Input):
-    """What `submit` returns in a durable job."""
+class StepFuture(Input, Future[Any]):
+    """What `submit` returns in a workflow. Its state is that of the recorded step, so the fields of the standard
+    class are left out, and code that needs them fails."""
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, waiter: "Waiter", number: int) -> None:
         self.number = number
-        self._read: tuple[Any, BaseException | None] | None = None
+        self._waiter = waiter
+        self._hash = number
+        self._outcome: tuple[Any, BaseException | None] | None = None
 
-    def result(self, timeout: float | None = None) -> Any:
-        """Return the value of the step, or raise its exception. Raises TimeoutError after `timeout` seconds."""
-        value, error = self._outcome(timeout)
+    def result(self, timeout: Any = None) -> Any:
+        value, error = self._read(timeout)
         if error is not None:
             raise error
         return value
 
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Return the exception of the step, or None. Raises TimeoutError after `timeout` seconds."""
-        return self._outcome(timeout)[1]
+    def exception(self, timeout: Any = None) -> BaseException | None:
+        return self._read(timeout)[1]
 
     def done(self) -> bool:
-        """Whether the step has ended. Asking is a step, too."""
-        return self._read is not None or bool(wait([self], 0).done)
+        """Return whether the step has ended. The answer is recorded, as a wait with a timeout of zero."""
+        try:
+            next(self._waiter.completed([self], 0))
+        except TimeoutError:
+            return False
+        return True
 
-    def _outcome(self, timeout: float | None) -> tuple[Any, BaseException | None]:
-        if self._read is None:
-            if timeout is not None:
-                next(as_completed([self], timeout))
-            self._read = _replay().read(self.number)
-        return self._read
+    def cancelled(self) -> bool:
+        return False
+
+    def cancel(self, force: bool = False) -> Never:
+        raise FailedPrecondition(
+            "a workflow cannot cancel its futures; limit a task with the option `timeout` and a child with "
+            "`deadline`, and simply stop waiting for a signal"
+        )
+
+    def __await__(self) -> Never:
+        raise FailedPrecondition(f"a workflow cannot await a future, because a replay would differ; {_REMEDY}")
+
+    def __getattr__(self, name: str) -> Never:
+        raise AttributeError(
+            f"the future of a step has no {name}: callbacks, running() and concurrent.futures would differ in a "
+            f"replay; {_REMEDY}"
+        )
+
+    def _read(self, timeout: Any) -> tuple[Any, BaseException | None]:
+        if self._outcome is None:
+            timeout_ms = None if timeout is None else wait_ms(timeout, "timeout")
+            next(self._waiter.completed([self], timeout_ms))
+            self._outcome = self._waiter.read(self.number)
+        return self._outcome
 
     def __hash__(self) -> int:
-        return self.number  # sets of futures have the same order in each replay
+        return self._hash  # sets of futures have the same order in each replay
 
     def __repr__(self) -> str:
         return f"<future of step {self.number}>"
 
-    def __getattr__(self, name: str) -> Any:
-        raise AttributeError(
-            f"the future of a step has no {name}; it has result, exception and done, and works with tiflow.gather, "
-            "tiflow.wait and tiflow.as_completed"
-        )
+
+class SignalFuture(StepFuture):
+    """What `tiflow.signal` returns. Its `number` is 0 until it has taken a step of the kind SIGNAL.
+
+    The steps with one name receive the signals with that name, in order. A future takes the oldest free step only
+    when a wait reports the future as done, or when the future becomes an argument. So a future that loses a race or
+    times out leaves its signal to the next future.
+    """
+
+    def __init__(self, waiter: "Waiter", name: str, serial: int) -> None:
+        super().__init__(waiter, 0)
+        self.name = name
+        self._hash = serial
+
+    def step_number(self) -> int:
+        if not self.number:
+            (number,) = self._waiter.offer([self])
+            self._waiter.take(self, number)
+        return self.number
+
+    def __repr__(self) -> str:
+        return f"<future of signal {self.name}>"
 
 
-def _replay() -> "Replay":
-    if running.job is None:
-        raise RuntimeError("only the function of a job can wait for its steps; pass the future as an argument")
-    replay: Replay = running.job
-    return replay
+class Waiter:
+    """Waits for the steps of one replay, and remembers what the function has learned about them.
+
+    `flush` sends the calls that the function has submitted.
+    """
+
+    def __init__(self, ledger: Ledger, store: Store, flush: Callable[[], None]) -> None:
+        self._ledger, self._store, self._flush = ledger, store, flush
+        self.seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
+        self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
+        self.expired: dict[int, int] = {}  #: by timer: the same, when the timer has ended a wait
+        self.was_read: set[int] = set()  #: steps whose outcome the function has received
+        self.signals: WeakSet[SignalFuture] = WeakSet()  #: the futures of signals that have no step yet
+        self._signal_count = 0
+        self._free: defaultdict[str, list[int]] = defaultdict(list)  #: by name: signal steps that have no future
+
+    def begin(self, kind: str, name: str, duration_ms: Millis | None = None) -> int:
+        """Begin a step that only waits, and return its number."""
+        spec = self._ledger.next(kind, name, wait_ms=duration_ms)
+        if spec.number not in self._ledger.steps:
+            self._flush()
+            self._ledger.send(begin=(spec,))
+        return spec.number
+
+    def signal(self, name: str) -> SignalFuture:
+        self._ledger.check_caller()
+        self._signal_count += 1
+        future = SignalFuture(self, name, self._signal_count)
+        self.signals.add(future)
+        return future
+
+    def offer(self, futures: Sequence[SignalFuture]) -> dict[int, SignalFuture]:
+        """Return the futures by the step that each one has or would take. Begin the steps that are missing."""
+        offered, counts = {}, Counter[str]()
+        for future in futures:
+            number = future.number
+            if not number:
+                free = self._free[future.name]
+                if counts[future.name] == len(free):
+                    free.append(self.begin(SIGNAL, future.name))
+                number = free[counts[future.name]]
+                counts[future.name] += 1
+            offered[number] = future
+        return offered
+
+    def take(self, future: SignalFuture, number: int) -> None:
+        if not future.number:
+            future.number = number
+            self._free[future.name].remove(number)
+            self.signals.discard(future)
+
+    def wait_for_all(self, numbers: Sequence[int]) -> None:
+        ledger = self._ledger
+        ledger.check_caller()
+        self._flush()
+        for number in sorted(numbers, reverse=True):  # the last one tends to end last, which saves replays
+            while not ledger.has_ended(number):
+                ledger.send(awaits=number, linger_ms=self._linger_ms([number]))
+
+    def _linger_ms(self, numbers: Sequence[int]) -> Millis:
+        """Return how long the process should wait for one of these steps before the job is suspended."""
+        linger_ms = self._ledger.linger_ms
+        for number in numbers:
+            spec = self._ledger.steps[number].spec
+            if spec.kind != SIGNAL and (spec.wait_ms or 0) < linger_ms:
+                return linger_ms
+        return 0
+
+    def completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> Iterator[StepFuture]:
+        """Yield the futures in the order of their ends. Raises TimeoutError if a timer has ended before them."""
+        ledger = self._ledger
+        ledger.check_caller()
+        signals = sorted((one for one in futures if isinstance(one, SignalFuture)), key=hash)
+        left = {one.number: one for one in futures if not isinstance(one, SignalFuture)}
+        self.offer(signals)  # before the timer, so that a signal that has already arrived is in time
+        timer = 0
+        if timeout_ms is not None and not all(one.number in self.seen for one in futures):
+            timer = self.begin(SLEEP, TIMEOUT, timeout_ms)
+        ended = deque(sorted(filter(ledger.has_ended, (*left, timer)), key=ledger.order_of))
+        known = len(ledger.ended)
+        while left or signals:
+            offered = self.offer(signals)  # again, because the caller may have taken a step with another future
+            ended.extend(number for number in ledger.ended[known:] if number in left or number == timer)
+            known = len(ledger.ended)
+            if number := self._first_signal(offered, ended):
+                future = offered[number]
+                self.take(future, number)
+                signals.remove(future)
+            elif not ended:
+                self._wait_for_any([*left, *offered], timer)
+                continue
+            elif (number := ended.popleft()) == timer:
+                self.expired[timer] = ledger.count
+                self.given_up.update(dict.fromkeys(left, ledger.count))
+                raise _timed_out(timeout_ms or 0, len(left), signals)
+            else:
+                future = left.pop(number)
+            self.seen.setdefault(number, ledger.count)
+            yield future
+
+    def _first_signal(self, offered: dict[int, SignalFuture], ended: deque[int]) -> int:
+        """Return the step of the signal that has arrived first, or 0 if another step has ended before all signals.
+
+        Signals that were waiting for the workflow end in the order in which their steps begin, so `Step.order`
+        cannot rank them among each other.
+        """
+        ledger = self._ledger
+        arrived = list(filter(ledger.has_ended, offered))
+        if not arrived or (ended and ledger.order_of(ended[0]) < min(map(ledger.order_of, arrived))):
+            return 0
+        return min(arrived, key=lambda number: ledger.steps[number].arrival)
+
+    def _wait_for_any(self, numbers: list[int], timer: int) -> None:
+        if timer:
+            numbers.append(timer)
+        if len(numbers) == 1:
+            self.wait_for_all(numbers)
+            return
+        known = len(self._ledger.ended)
+        self._flush()
+        if known == len(self._ledger.ended):
+            self._ledger.send(awaits=ANY, linger_ms=self._linger_ms(numbers))
+
+    def all_completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> None:
+        """Wait for all futures. If that raises TimeoutError, none of the futures has taken a signal."""
+        signals = sorted((one for one in futures if one in self.signals), key=hash)
+        if timeout_ms is None:  # this wakes the job less often
+            self.wait_for_all([*self.offer(signals), *(one.number for one in futures if one.number)])
+        try:
+            list(self.completed(futures, timeout_ms))
+        except TimeoutError:
+            for future in signals:
+                if future.number:
+                    insort(self._free[future.name], future.number)
+                    self.signals.add(future)
+                    future.number = 0
+            raise
+
+    def read(self, number: int) -> tuple[Any, BaseException | None]:
+        """Return the value and the exception of a step that has ended."""
+        self.was_read.add(number)
+        try:
+            return value_of(self._ledger.steps[number], self._store), None
+        except BaseException as error:  # noqa: BLE001  what the step has raised
+            self._ledger.check_caller()  # the store may have told the process to leave
+            return None, error
 
 
-def as_completed(futures: Iterable[Any], timeout: float | None) -> Generator[StepFuture, None, None]:
-    by_number = {future.number: future for future in _checked(futures)}
-    for number in _replay().in_order_of_ends(set(by_number), timeout):
-        yield by_number[number]
+def wait_ms(duration: Any, key: str) -> Millis:
+    """Convert the duration of a wait. A negative number counts as zero. Raises InvalidArgument."""
+    if type(duration) in (int, float):
+        duration = max(duration, 0)
+    return duration_ms(duration, key, 0, WAIT_MS_MAX)
 
 
-def wait(futures: Iterable[Any], timeout: float | None, return_when: str = ALL_COMPLETED) -> Any:
-    wanted, done = set(_checked(futures)), set[StepFuture]()
-    if return_when not in (ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION):
-        raise ValueError(f"Invalid return condition: {return_when!r}")
-    if timeout is None and return_when == ALL_COMPLETED:
-        _replay().wait_for_all(future.number for future in wanted)
-    with suppress(TimeoutError):
-        for future in as_completed(wanted, timeout):
-            done.add(future)
-            if return_when == FIRST_COMPLETED or (return_when == FIRST_EXCEPTION and _replay().failed(future.number)):
-                break
-    return DoneAndNotDoneFutures(done, wanted - done)  # type: ignore[arg-type]
-
-
-def gather(futures: Iterable[Any], timeout: float | None, *, return_exceptions: bool) -> list[Any]:
-    """Waits for all even if one has failed, which wakes the job less often."""
-    ordered = _checked(futures)
-    if timeout is None:
-        _replay().wait_for_all(future.number for future in ordered)
-    elif left := wait(ordered, timeout).not_done:
-        raise TimeoutError(f"{len(left)} of {len(ordered)} steps have not ended after {timeout} s")
-    errors = [future.exception() for future in ordered]
-    if not return_exceptions:
-        return [future.result() for future in ordered]
-    return [future.result() if error is None else error for future, error in zip(ordered, errors, strict=True)]
-
-
-def _checked(futures: Iterable[Any]) -> list[StepFuture]:
-    if isinstance(futures, StepFuture):
-        raise TypeError("expected a list of futures, got one future; use future.result()")
-    found = list(futures)
-    for one in found:
-        if not isinstance(one, StepFuture):
-            raise TypeError(f"expected futures of steps, got {one!r:.80}; get them from `submit` or `map` of a task")
-    return found
+def _timed_out(timeout_ms: Millis, steps: int, signals: Sequence[SignalFuture]) -> TimeoutError:
+    awaited = [f"signal {name}" for name in dict.fromkeys(future.name for future in signals)]
+    if steps:
+        awaited.append(f"{steps} of its steps")
+    return TimeoutError(f"the workflow timed out after {timeout_ms / 1_000:g} s waiting for {', '.join(awaited)}")
