@@ -5,12 +5,13 @@ Example::
     import joblib
     import tiflow.joblib
 
-    with tiflow.cluster(), joblib.parallel_config(backend="tiflow"):
+    with tiflow.connect(), joblib.parallel_config(backend="tiflow"):
         print(joblib.Parallel()(joblib.delayed(pow)(2, n) for n in range(10)))
 
 Further arguments of `parallel_config` are `PoolOptions`.
 """
 
+import os
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -21,13 +22,15 @@ from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
 from tiflow.client.calls.pool import PoolExecutor
-from tiflow.client.connection import Cluster, current
+from tiflow.client.client import Client
+from tiflow.client.connect import current_client
 from tiflow.client.submission import usable_slots
+from tiflow.spec.model import THREAD_VARIABLES
 
 
 @dataclass
 class _Run:
-    cluster: Cluster
+    client: Client
     options: dict[str, Any]
     pool: PoolExecutor | None = None  #: once there is a call
 
@@ -36,6 +39,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs the batches of each `joblib.Parallel` in a pool of the current cluster."""
 
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
     default_n_jobs = -1
 
     def __init__(
@@ -52,17 +56,27 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise ValueError("n_jobs = 0: must be a number of calls that run at the same time, or -1 for all slots")
         if n_jobs is None or n_jobs > 0:
             return n_jobs or 1
-        return max(2, usable_slots(current().client._masters, ()) + 1 + n_jobs)
+        return max(2, usable_slots(current_client()._masters, ()) + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
         self.parallel, count = parallel, self.effective_n_jobs(n_jobs)
-        self._runs[parallel] = _Run(current(), {"max_workers": count, **self._options})
+        options = {"max_workers": count, **self._options, "env": self._variables()}
+        self._runs[parallel] = _Run(current_client(), options)
         return count
+
+    def _variables(self) -> dict[str, str]:
+        """Limit the threads of native libraries as joblib's own backend does, because each slot stands for a core."""
+        threads = {}
+        if self.inner_max_num_threads is not None:
+            threads = dict.fromkeys(THREAD_VARIABLES, str(self.inner_max_num_threads))
+        elif not self._options.get("cpu"):
+            threads = {name: os.environ.get(name, "1") for name in THREAD_VARIABLES}
+        return threads | dict(self._options.get("env") or {})
 
     def submit(self, func: Callable[[], Any], callback: Any) -> Future[Any]:
         run = self._runs[callback.parallel]
         try:
-            run.pool = run.pool or run.cluster.executor(**run.options)
+            run.pool = run.pool or run.client.executor(**run.options)
             future = run.pool.submit(func)
         except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
             (future := Future()).set_exception(error)
