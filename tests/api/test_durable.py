@@ -64,8 +64,8 @@ def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_ste
     job.resume()
 
     first, step, *signals, again = job.result(timeout_s=LONG_S)
-    assert log.read_text().splitlines() == ["first 1", "crash 1", "crash 2", "finally 3"]
-    assert (first, step.job_id, step.number, step.attempt, signals) == (again, job.id, 2, 2, [{1, 2}, "second"])
+    assert log.read_text().splitlines() == ["first 1", "crash 1", "crash 2", "finally 1"]
+    assert (first, step.job_id, step.step, step.attempt, signals) == (again, job.id, 2, 2, [{1, 2}, "second"])
     with pytest.raises(tiflow.FailedPrecondition, match="no more signals"):
         job.signal("go")
 
@@ -86,6 +86,26 @@ def test_a_chain_of_futures_runs_in_the_scheduler_while_the_function_has_no_proc
     assert (tmp_path / "runs").read_text() == "run\n"
     (tmp_path / "end").touch()
     assert 0 <= job.result(timeout_s=LONG_S) < 1
+
+
+def test_signals_race_in_the_order_of_their_arrival_and_losers_consume_none():
+    def cart():
+        with pytest.raises(TimeoutError, match="signal add"):
+            tiflow.signal("add").result(timeout="1ms")
+        tiflow.signal("open").result()
+        items = []
+        while True:
+            pay, add = tiflow.signal("pay"), tiflow.signal("add")
+            if pay in tiflow.wait([pay, add], "1h", "FIRST_COMPLETED").done:
+                return items, same.submit(tiflow.signal("add"))
+            items.append(add.result())
+
+    job = run.start(cart)
+    suspended(job, "signal open")
+    for name, value in [("add", 1), ("add", 2), ("pay", None), ("add", 3), ("open", None)]:
+        job.signal(name, value)
+
+    assert job.result(timeout_s=LONG_S) == ([1, 2], 3)
 
 
 def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(log: Path):
@@ -223,7 +243,7 @@ def test_large_values_copies_async_tasks_and_limits():
     def job(data):
         basket, large = Basket([]), same.submit(data)
         fill(basket)
-        sizes = [tiflow.task(len).submit(large), len(same(data)), run.submit(len, large), asyncio.run(double(2))]
+        sizes = [tiflow.task(len).submit(large), len(same(data)), run.submit(len, large), double(2)]
         spans = tiflow.gather([span.submit() for _ in range(4)])
         replay()
         return basket, sizes, spans, large
@@ -390,14 +410,17 @@ def in_a_thread():
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (in_a_thread, "only the thread of a durable job"),
+        (in_a_thread, "only the thread of a workflow"),
         (lambda: concurrent.futures.wait([same.submit(1)]), "tiflow.wait"),
         (lambda: tiflow.task(tiflow.signal)("go"), "only a workflow receives signals"),
         (lambda: same.submit(one for one in ()).result(), "cannot pickle 'generator'"),
         (lambda: same.options(secrets={"A": "default/missing"})(1), "step 1, call same at .*missing"),
+        (lambda: same.start(1), "cannot start same.*use `submit`"),
+        (lambda: tiflow.put(1), "a workflow cannot use"),
+        (lambda: tiflow.task(lambda: os._exit(3))(), "exit code 3"),
         (lambda: tiflow.sleep("soon"), 'duration = "soon": is not a duration'),
     ],
-    ids=["thread", "wait", "signal", "pickle", "secret", "duration"],
+    ids=["thread", "wait", "signal", "pickle", "secret", "start", "put", "crash", "duration"],
 )
 def test_a_mistake_in_a_job_is_named(function, message: str):
     with pytest.raises(Exception, match=message):

@@ -4,6 +4,7 @@ import ipaddress
 import json
 import re
 from collections.abc import Iterable
+from datetime import timedelta
 from functools import lru_cache
 from typing import Any
 
@@ -14,7 +15,7 @@ OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
-def parse_duration_ms(text: str, key: str, minimum_ms: int = 1, maximum_ms: int = 86_400_000) -> int:
+def parse_duration_ms(text: object, key: str, minimum_ms: int = 1, maximum_ms: int = 86_400_000) -> int:
     """Parse a duration such as `500ms`, `5s`, `1.5m`, `2h` or `7d` into milliseconds."""
     match = re.fullmatch(r"(\d{1,12}(?:\.\d{1,6})?)\s*(ms|s|m|h|d)", text.strip()) if isinstance(text, str) else None
     if match is None:
@@ -29,17 +30,42 @@ def parse_duration_ms(text: str, key: str, minimum_ms: int = 1, maximum_ms: int 
     return duration_ms
 
 
-_UNITS_BYTES = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
+def duration_ms(value: Any, key: str, minimum_ms: int = 0, maximum_ms: int = 86_400_000) -> int:
+    """Convert seconds, a string such as `30s`, or a timedelta to milliseconds. Only a duration of 0 becomes 0."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, str) and re.fullmatch(r"\d{1,12}(\.\d{1,6})?", value):
+        value = float(value)
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return parse_duration_ms(value, key, minimum_ms, maximum_ms)
+    if 0 < value < 0.001:
+        value = 0.001
+    if not minimum_ms <= value * 1_000 <= maximum_ms:
+        raise InvalidArgument(
+            f"{key} = {show(value)}: must be between {show_duration(minimum_ms)} and {show_duration(maximum_ms)}"
+        )
+    return round(float(value) * 1_000)
+
+
+SIZE_UNITS: dict[str, int] = {"": 1, "B": 1} | {
+    f"{prefix}{unit}": base ** (power + 1)
+    for power, prefix in enumerate("KMGT")
+    for unit, base in (("iB", 1_024), ("i", 1_024), ("B", 1_000))
+}
 
 
 def parse_bytes(text: str, key: str, minimum: int = 1, maximum: int = 1 << 50) -> int:
     """Parse a size such as `512MiB`, `1.5GiB` or `4096` into bytes."""
-    match = re.fullmatch(r"(\d{1,16}(?:\.\d{1,6})?)\s*([KMGT]iB|B|)", text.strip()) if isinstance(text, str) else None
+    match = (
+        re.fullmatch(r"(\d{1,16}(?:\.\d{1,6})?)\s*([KMGT](?:iB|i|B)|B|)", text.strip())
+        if isinstance(text, str)
+        else None
+    )
     if match is None:
         raise InvalidArgument(
             f'{key} = {show(text)}: is not a size; write a number and a unit, for example "512MiB" or "2GiB"'
         )
-    size = round(float(match[1]) * _UNITS_BYTES[match[2]])
+    size = round(float(match[1]) * SIZE_UNITS[match[2]])
     if not minimum <= size <= maximum:
         raise InvalidArgument(
             f"{key} = {show(text)}: must be between {show_bytes(minimum)} and {show_bytes(maximum)}"
@@ -50,8 +76,8 @@ def parse_bytes(text: str, key: str, minimum: int = 1, maximum: int = 1 << 50) -
 def show_bytes(size: int) -> str:
     """Format a size exactly, in the largest unit that fits: `1536MiB`, `2GiB`, `1000B`."""
     for unit in ("TiB", "GiB", "MiB", "KiB"):
-        if size and size % _UNITS_BYTES[unit] == 0:
-            return f"{size // _UNITS_BYTES[unit]}{unit}"
+        if size and size % SIZE_UNITS[unit] == 0:
+            return f"{size // SIZE_UNITS[unit]}{unit}"
     return f"{size}B"
 
 

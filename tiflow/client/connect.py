@@ -18,7 +18,7 @@ from tiflow.client.shipping.refs import Handle
 from tiflow.client.submission import check_imported
 from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.python import running
+from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import TIMEOUT_S
 
@@ -106,6 +106,7 @@ def current_client() -> Client:
     Raises:
         FailedPrecondition: There is no connection, and no cluster is configured.
     """
+    refuse_in_workflow()
     connection = current_connection()
     if connection is not None:
         return cast("Client", connection)
@@ -131,8 +132,6 @@ def current_client() -> Client:
 
 def put(value: T, *, project: str = "") -> Handle[T]:
     """Store a value in the current cluster, as `Client.put` does."""
-    if running.job is not None:
-        raise FailedPrecondition("put() is not supported inside a workflow; return the value from a task instead")
     return current_client().put(value, project=project)
 
 

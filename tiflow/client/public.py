@@ -30,8 +30,7 @@ from tiflow.errors import TiflowError as TiflowError
 from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
 from tiflow.python.future import Future as Future
-from tiflow.replay.perform import CurrentStep as CurrentStep
-from tiflow.replay.perform import current as current
+from tiflow.sdk.current import current as current
 from tiflow.sdk.task import Task as Task
 from tiflow.sdk.task import task as task
 from tiflow.sdk.waiting import as_completed as as_completed

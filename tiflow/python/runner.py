@@ -12,7 +12,8 @@ from contextvars import ContextVar
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -33,6 +34,7 @@ class Function:
     """
 
     __slots__ = ("__dict__", "__weakref__", "_wrapped", "explicit_options")
+    is_workflow = False
     __name__: str
     __qualname__: str
 
@@ -211,3 +213,24 @@ class Runner(Protocol):
 
 #: the replay, while the function of a workflow runs and none of its steps does
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
+
+
+def replay_runner() -> Runner | None:
+    """Return the replay if the caller is the function of a workflow. Raises RuntimeError in a thread that the
+    function has started, whose calls would not be recorded."""
+    runner = workflow_runner.get()
+    if runner is None and running.current is not None and not running.current.step:
+        raise RuntimeError(ONLY_OWN_THREAD)
+    return runner
+
+
+ONLY_OWN_THREAD = "only the thread of a workflow can take steps; use `submit` to run them in parallel"
+
+
+def refuse_in_workflow() -> None:
+    """Raise FailedPrecondition if the function of a workflow uses a client."""
+    if workflow_runner.get() is not None:
+        raise FailedPrecondition(
+            "a workflow cannot use a client, a job or an executor, because each replay would repeat the request; "
+            "use `submit`, or move this code into a task"
+        )

@@ -27,6 +27,9 @@ class Process(Protocol):
     def ask(self, request: bytes) -> bytes:
         """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
 
+    def mark_step(self, number: int) -> None:
+        """Charge this step if the process dies from now on. With 0, the workflow itself is charged."""
+
     def leave(self, error: str = "") -> Never:
         """Raise `Leaving`. Whatever the function does next, the task continues in another attempt or, with an error,
         has failed. If the task was stopped, or the function does not end soon, the process exits instead."""
@@ -45,7 +48,21 @@ class Attempt(NamedTuple):
     mask: Callable[[str], str] | None = None  #: hides secrets in a text
 
 
-job: Any = None  #: while the function of a durable job runs, and none of its steps: its `Replay`
+class CurrentAttempt(NamedTuple):
+    """The running attempt of a call, as `tiflow.current` returns it."""
+
+    job_id: str  #: "" outside the cluster
+    attempt: int  #: counts the attempts of the call from 1
+    #: an idempotency key of 32 characters: the same in all attempts of the call, also after a restore, and different
+    #: for all other calls
+    key: str
+    #: a fencing token below 2^53: higher each time that the call runs again, also after a restore; 0 outside the
+    #: cluster
+    fence: int = 0
+    step: int = 0  #: the number of the call among the steps of its workflow; 0 if the call is not a step
+
+
+current: CurrentAttempt | None = None  #: while a workflow or a step runs; other tasks have environment variables
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: that of the current task
 failures = 0  #: in a worker process: the earlier attempts of the current task that have failed

@@ -6,7 +6,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import lru_cache, partial
@@ -48,6 +48,7 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments
     retry_on: bytes = b""  #: pickled
     is_child: bool = False
+    has_failed: bool = False  #: whether the step has had its first attempt in the process of the workflow
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
@@ -58,13 +59,18 @@ class Input:
 
     number: int
 
+    def step_number(self) -> int:
+        """Return the step whose value replaces this future."""
+        return self.number
+
     def __reduce__(self) -> tuple[Any, ...]:
         if (found := _found.get()) is None:
             raise TypeError(
                 "the future of a step can only be passed as an argument, and not in a closure or a result"
             )
-        found[self.number] = None
-        return _input, (self.number,)
+        number = self.step_number()
+        found[number] = None
+        return _input, (number,)
 
 
 def _input(number: int) -> Any:
@@ -138,7 +144,7 @@ class Store:
         until_s = time.monotonic() + STORE_S_MAX
         while True:
             try:
-                return action()
+                return Context().run(action)  # without the runner, which refuses the requests of clients
             except (ResourceExhausted, Unavailable, OutcomeUnknown) as error:
                 ask(self._process, StepRequest(no_room=str(error)[:ERROR_CHARS_MAX]))
                 until_s = time.monotonic() + STORE_S_MAX
@@ -178,7 +184,7 @@ def digest(value: object, depth: int = DIGEST_DEPTH) -> int:
             str(value).replace(running.working_dir, "") if running.working_dir else value
         )  # each process has a copy
     elif isinstance(value, Input):
-        text = f"step {value.number}"
+        text = f"step {value.step_number()}"
     elif isinstance(value, Enum):
         text = value.name
     elif isinstance(value, list | tuple) and depth:

@@ -12,7 +12,8 @@ from msgspec import convert, msgpack
 
 from tiflow.errors import TaskStopped
 from tiflow.python import calls, running
-from tiflow.python.running import Attempt, Process
+from tiflow.python.runner import workflow_runner
+from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.replay.data import Arguments, Store
 from tiflow.replay.ledger import ask
 from tiflow.replay.perform import perform
@@ -38,7 +39,10 @@ def _run_job(
 ) -> bytes:
     process.unwinds = False
     try:
-        replay = running.job = Replay(process, attempt, store)
+        replay = Replay(process, attempt, store)
+        job_id = os.environ.get("TIFLOW_JOB_ID", "")
+        running.current = CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence)
+        workflow_runner.set(replay)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
             if attempt.spec.cause is not None and _takes_argument(function):  # of on_failure
@@ -46,6 +50,7 @@ def _run_job(
             value = replay.finish(running.run(function, *args, **kwargs))
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
+            replay.ledger.check_caller()
             replay.ledger.check_complete(describe(error)[:300])
             encoded = calls.failure(error, attempt.mask)
             replay.finish_calls()
@@ -55,7 +60,8 @@ def _run_job(
             replay.record_end(lambda: store.outcome(calls.success(value)))
         return result
     finally:
-        running.job, process.unwinds = None, True
+        workflow_runner.set(None)
+        running.current, process.unwinds = None, True
 
 
 def _takes_argument(function: Callable[..., Any]) -> bool:
@@ -74,7 +80,12 @@ def _run_step(
     else:
         may_retry = item.retry_on and attempt.spec.retry.allows_retry(attempt.failures + 1)
         retry_on, inputs = pickle.loads(item.retry_on) if may_retry else (), known[1 : 1 + item.inputs]
-        outcome = perform(function, item.step, item.path, store.read(item.pickled), inputs, retry_on, attempt, store)
+        number = 1 + item.has_failed
+        if known:  # the attempts of a group continue the numbers of the job
+            number += attempt.number - known[0].attempt
+        outcome = perform(
+            function, item.step, item.path, number, store.read(item.pickled), inputs, retry_on, attempt, store
+        )
         if process.stopped:
             raise TaskStopped
         if not outcome.error and isinstance(outcome.data, bytes) and len(outcome.data) <= RESULT_INLINE_BYTES_MAX:

@@ -6,14 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Never
 from weakref import WeakSet
 
-from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition
 from tiflow.python.future import Future
 from tiflow.replay.data import Input, Store
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import ANY, SIGNAL, SLEEP, TIMEOUT, WAIT_MS_MAX
+from tiflow.spec.steps import ANY, SIGNAL, SLEEP, TIMEOUT, wait_ms
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
@@ -246,13 +245,6 @@ class Waiter:
         except BaseException as error:  # noqa: BLE001  what the step has raised
             self._ledger.check_caller()  # the store may have told the process to leave
             return None, error
-
-
-def wait_ms(duration: Any, key: str) -> Millis:
-    """Convert the duration of a wait. A negative number counts as zero. Raises InvalidArgument."""
-    if type(duration) in (int, float):
-        duration = max(duration, 0)
-    return duration_ms(duration, key, 0, WAIT_MS_MAX)
 
 
 def _timed_out(timeout_ms: Millis, steps: int, signals: Sequence[SignalFuture]) -> TimeoutError:

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -10,6 +11,7 @@ from typing import Any
 from msgspec import msgpack
 
 from tiflow.base.decoders import decoder
+from tiflow.python.runner import ONLY_OWN_THREAD
 from tiflow.python.running import Process
 from tiflow.spec.model import Millis
 from tiflow.spec.record import share_defaults
@@ -21,6 +23,7 @@ from tiflow.spec.steps import (
     LINGER_MS_MAX,
     NAME_CHARS_MAX,
     REQUEST_BYTES_MAX,
+    Crash,
     Step,
     StepReply,
     StepRequest,
@@ -70,6 +73,9 @@ class Ledger:
         self._counts: Counter[tuple[str, str]] = Counter()  #: the same by kind and name
         self._process = process
         self._order = 0
+        self.crash: Crash | None = None  #: see `StepReply`
+        self.is_active = True  #: whether the function runs, and none of its steps
+        self._caller = os.getpid(), threading.get_ident()
         self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
         if not is_first_attempt:
             self.send()
@@ -80,8 +86,21 @@ class Ledger:
         """How long to wait for a step before the job is suspended: about what it would cost to continue it."""
         return min(max(LINGER_MS_MIN, int(2_000 * self._replay_s)), LINGER_MS_MAX)
 
+    def check_caller(self) -> None:
+        """Raise an exception unless the caller is the function of the workflow, and may take steps."""
+        if self._caller != (os.getpid(), threading.get_ident()):
+            raise RuntimeError(ONLY_OWN_THREAD)
+        if not self.is_active:
+            raise RuntimeError("only a workflow can wait for its steps; pass the future to the task as an argument")
+        if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
+            self._process.leave()
+
+    def order_of(self, number: int) -> int:
+        return self.steps[number].order
+
     def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
         """Return the next step of the function. If another one was recorded, the job fails."""
+        self.check_caller()
         self.count += 1
         name, line = name[:NAME_CHARS_MAX], "" if kind == END else _line()
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
@@ -122,6 +141,7 @@ class Ledger:
         return ""
 
     def _take(self, reply: StepReply) -> None:
+        self.crash = reply.crash
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is not None:

@@ -2,54 +2,24 @@
 
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, running
-from tiflow.python.running import Attempt, run
+from tiflow.python.running import Attempt, CurrentAttempt, run
 from tiflow.replay import data
 from tiflow.spec.failures import TryAgain, describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import key_of
-from tiflow.spec.steps import Outcome, Step
-
-_current: "CurrentStep | None" = None
-
-
-@dataclass(frozen=True)
-class CurrentStep:
-    """The step that is running, as `tiflow.current` returns it."""
-
-    job_id: str  #: "" outside of the cluster
-    number: int  #: counts the steps of a durable job from 1; 0 elsewhere
-    attempt: int  #: grows each time that the step runs again, but need not begin at 1, and goes back in a restore
-    #: an idempotency key of 32 characters: the same in all attempts of the step, also after a restore, and different
-    #: for all other steps
-    key: str
-    #: a fencing token below 2^53: higher each time that the step runs again, also after a restore; 0 outside of the
-    #: cluster
-    fence: int = 0
-
-
-def current() -> CurrentStep:
-    """Return the step in which this code runs. A task of an ordinary job counts as one step. Elsewhere, as in a
-    test, each call returns a new key."""
-    if _current is not None:
-        return _current
-    env = os.environ
-    if running.job is not None or "TIFLOW_JOB_KEY" not in env:
-        return CurrentStep("", 0, 1, os.urandom(16).hex())
-    task = env.get("TIFLOW_ITEM_KEY") or int(env["TIFLOW_INDEX"])
-    key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
-    return CurrentStep(env["TIFLOW_JOB_ID"], 0, int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]))
+from tiflow.spec.steps import SIGNAL, Outcome, Step
 
 
 def perform(
     function: Callable[..., Any],
     number: int,
     path: str,
+    attempt_number: int,
     pickled: bytes,
     inputs: Sequence[Step],
     retry_on: Any,
@@ -62,7 +32,6 @@ def perform(
         TryAgain: It has raised an exception in `retry_on`.
         TaskStopped: The task was stopped.
     """
-    global _current
     if failure := first_failure(inputs):
         return failure
     by_number = {step.spec.number: step for step in inputs}
@@ -78,11 +47,12 @@ def perform(
             raise
 
     key = derive_key(attempt.job_key, path)
-    _current = CurrentStep(os.environ.get("TIFLOW_JOB_ID", ""), number, attempt.number, key, attempt.fence)
+    outer = running.current
+    running.current = CurrentAttempt(os.environ.get("TIFLOW_JOB_ID", ""), attempt_number, key, attempt.fence, number)
     try:
         encoded = calls.call(call, (), {}, TaskStopped, attempt.mask)
     finally:
-        _current = None
+        running.current = outer
     return store.outcome(encoded)
 
 
@@ -107,4 +77,6 @@ def value_of(step: Step, store: data.Store) -> Any:
         own_id = key_of(os.environ.get("TIFLOW_PROJECT", DEFAULT_PROJECT), os.environ.get("TIFLOW_JOB_ID", ""))
         job_id = step.child_id or own_id
         raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
+    if step.spec.kind == SIGNAL:
+        return calls.decode(store.read(step.outcome.data))
     return calls.value_of(store.read(step.outcome.data))

@@ -1,26 +1,27 @@
 """Runs the function of a durable job from its top. Steps that were recorded return their outcomes at once."""
 
-import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Never
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, TaskStopped
+from tiflow.client.calls.call_options import pool_options, retry_on_of
+from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
 from tiflow.python import calls, running
+from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt, Process
 from tiflow.replay import data, specs
 from tiflow.replay.data import Arguments, Store
-from tiflow.replay.futures import StepFuture
+from tiflow.replay.futures import StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import TryAgain, describe
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.model import GroupSpec, Limits, Millis
 from tiflow.spec.steps import (
-    ANY,
     BEGIN_MAX,
     CALL,
     END,
@@ -28,7 +29,6 @@ from tiflow.spec.steps import (
     NEEDS_MAX,
     SIGNAL,
     SLEEP,
-    TIMEOUT,
     WAIT_MS_MAX,
     Outcome,
     StepSpec,
@@ -37,7 +37,7 @@ from tiflow.spec.steps import (
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
-_LOCAL_OPTIONS = frozenset({"retry", "priority", "project", "output", "max_workers"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "keep_warm"})
 
 
 class _Unsent(Struct):
@@ -50,63 +50,86 @@ class _Unsent(Struct):
 
 
 class Replay:
-    """`running.job` while the function runs. Its methods may end the process instead of returning."""
+    """The `Runner` of a workflow. Its methods may leave the function instead of returning."""
 
     def __init__(self, process: Process, attempt: Attempt, store: Store) -> None:
         self.ledger = Ledger(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
-        self._thread = threading.get_ident()
+        self._waiter = Waiter(self.ledger, store, self.flush)
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         self._limited: dict[object, list[int]] = {}  #: the calls with `max_workers`, by function and options
-        self._seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
-        self._given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
-        self._expired: dict[int, int] = {}  #: by timer: the same, when it has ended a wait
-        self._read: set[int] = set()  #: steps whose outcome the function has got
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
-    # ---- calls of tasks. `options` are `PoolOptions`, and `retry_on` is () if exceptions are not retried
+    # ---- calls of tasks
 
-    def call(self, function: Any, options: Mapping[str, Any], retry_on: Any, args: Any, kwargs: Any) -> Any:
-        """Run a call here if it needs nothing else, and return its value."""
-        if not _LOCAL_OPTIONS.issuperset(options):
-            return self.submit(function, options, retry_on, args, kwargs).result()
+    def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the value of a step. The step runs in this process if that makes no difference to it."""
+        if not _LOCAL_OPTIONS.issuperset(function.explicit_options) or self._attempt.spec.limits != Limits():
+            return self._submit(function, args, kwargs).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
-            self._call_here(spec, function, options, retry_on, (args, kwargs))
+            options = function.explicit_options
+            self._call_here(spec, callable_of(function), pool_options(options), retry_on_of(options), (args, kwargs))
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
-        return StepFuture(spec.number).result()
+        return StepFuture(self._waiter, spec.number).result()
 
     def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], retry_on: Any, both: Any) -> None:
         if (dumped := self._dump(spec, both)) is None:
             return
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
-        self.wait_for_all(spec.needs)
+        self._waiter.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
-        began_s = time.monotonic()
-        try:
-            running.job, self._process.unwinds = None, True
+        crash = self.ledger.crash
+        if crash is not None and crash.step == spec.number:  # its first attempt has killed the previous process
+            if not retry_on:
+                self.ledger.send(begin=(spec,), outcome=Outcome.of_error(crash.error))
+                return
+        else:
+            began_s = time.monotonic()
+            self._process.mark_step(spec.number)
             try:
-                outcome = perform(
-                    function, spec.number, spec.path, pickled, inputs, retry_on, self._attempt, self._store
-                )
+                outcome = self._perform(function, spec.number, spec.path, 1, pickled, inputs, retry_on)
+                if outcome is not None:
+                    run_ms = _milliseconds(time.monotonic() - began_s)
+                    self.ledger.send(begin=(spec,), outcome=outcome, run_ms=run_ms)
+                    return
             finally:
-                running.job, self._process.unwinds = self, False
+                self._process.mark_step(0)
+        if (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
+            self._add(unsent, spec, pickled, len(spec.needs), retry_on)
+            unsent.items[-1].has_failed = True
+            self.flush(has_failed=True)
+
+    def _perform(self, *step: Any) -> Outcome | None:
+        """Run the first attempt of a step, with the arguments of `perform`. Return None if it must be retried."""
+        try:
+            self.ledger.is_active, self._process.unwinds = False, True
+            try:
+                outcome: Outcome | None = running.in_new_context(perform, *step, self._attempt, self._store)
+            finally:
+                self.ledger.is_active, self._process.unwinds = True, False
         except TryAgain:
             outcome = None
         except TaskStopped as error:
             self._process.leave("" if self._process.stopped else describe(error))
-        if self._process.stopped:  # the step may have been cut short
+        if self._process.stopped or self._process.is_leaving:  # the step may have been cut short
             self._process.leave()
-        if outcome is not None:
-            self.ledger.send(begin=(spec,), outcome=outcome, run_ms=_milliseconds(time.monotonic() - began_s))
-        elif (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
-            self._add(unsent, spec, pickled, len(spec.needs), retry_on)
-            self.flush(has_failed=True)
+        return outcome
 
-    def submit(self, function: Any, options: Mapping[str, Any], retry_on: Any, args: Any, kwargs: Any) -> StepFuture:
-        """Begin a call in a task of its own. It is sent when the function waits for anything."""
-        spec = self._next(CALL, function, args, kwargs)
+    def submit(self, function: Function, calls: Iterable[tuple[Any, Any]]) -> list[Any]:
+        """Begin calls in tasks of their own, which are sent when the function next waits, or start children."""
+        if function.is_workflow:
+            return [self._start_child(function, *call) for call in calls]
+        return [self._submit(function, *call) for call in calls]
+
+    def _submit(self, task: Function, args: Any, kwargs: Any) -> StepFuture:
+        function, options, retry_on = (
+            callable_of(task),
+            pool_options(task.explicit_options),
+            retry_on_of(task.explicit_options),
+        )
+        spec = self._next(CALL, task, args, kwargs)
         before: tuple[int, ...] = ()
         if most := options.get("max_workers"):
             earlier = self._limited.setdefault((function, repr(options)), [])
@@ -120,21 +143,16 @@ class Replay:
             is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
             if is_large or self._unsent_steps == BEGIN_MAX:
                 self.flush()
-        return StepFuture(spec.number)
+        return StepFuture(self._waiter, spec.number)
 
-    def _next(self, kind: str, function: Any, args: Any, kwargs: Any) -> StepSpec:
-        self._check_thread()
+    def _next(self, kind: str, function: Function, args: Any, kwargs: Any) -> StepSpec:
+        self.ledger.check_caller()
+        if self._waiter.signals:  # those among the arguments take their steps now, also in a replay
+            with suppress(Exception):  # `_dump` records the error
+                data.dump((args, kwargs))
         arguments = [data.digest(one) for one in args], sorted((key, data.digest(one)) for key, one in kwargs.items())
-        bound = data.digest(data.bound_values(function))
+        bound = data.digest(data.bound_values(function.function))
         return self.ledger.next(kind, specs.name_of(function), data.digest(f"{arguments} {bound}"))
-
-    def _check_thread(self) -> None:
-        if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
-            self._process.leave()
-        if threading.get_ident() != self._thread:
-            raise RuntimeError(
-                "only the thread of a durable job can take steps; use `submit` to run them in parallel"
-            )
 
     def _dump(self, spec: StepSpec, value: object) -> tuple[bytes, tuple[int, ...]] | None:
         try:
@@ -179,24 +197,24 @@ class Replay:
 
     # ---- other steps
 
-    def start(self, function: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> StepFuture:
-        """Start another job, when the futures among its arguments have ended. `options`: `JobOptions`."""
+    def _start_child(self, function: Function, args: Any, kwargs: Any) -> StepFuture:
+        """Start another job, when the futures among its arguments have ended."""
         spec = self._next(JOB, function, args, kwargs)
         if spec.number not in self.ledger.steps and (dumped := self._dump(spec, (args, kwargs))):
-            self.wait_for_all(dumped[1])
+            self._waiter.wait_for_all(dumped[1])
             if failure := first_failure([self.ledger.steps[number] for number in dumped[1]]):
                 self.ledger.send(begin=(replace(spec, needs=dumped[1]),), outcome=failure)
             else:
-                self._start(spec, function, options, dumped[0])
+                self._start(spec, function, dumped[0])
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
-        return StepFuture(spec.number)
+        return StepFuture(self._waiter, spec.number)
 
-    def _start(self, spec: StepSpec, function: Any, options: Mapping[str, Any], pickled: bytes) -> None:
+    def _start(self, spec: StepSpec, function: Function, pickled: bytes) -> None:
         id = f"{spec.name}-{derive_key(self._attempt.job_key, spec.path)[:16]}"
         try:
             args, kwargs = data.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
             item = replace(data.job_arguments(args, kwargs, self._store.keep), is_child=True)
-            child = specs.child(self._attempt.spec, function, {"id": id, **options}, item)
+            child = specs.child(self._attempt.spec, function, item, id)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
@@ -204,105 +222,73 @@ class Replay:
                 self._fail(spec, AlreadyExists(taken))
 
     def sleep(self, duration_ms: Millis) -> None:
-        self.wait_for_all([self._begin_wait(SLEEP, "", duration_ms)])
+        self._waiter.wait_for_all([self._waiter.begin(SLEEP, "", duration_ms)])
 
-    def wait_for_signal(self, name: str, timeout_ms: Millis | None) -> Any:
-        """Raises TimeoutError."""
-        self.wait_for_all([number := self._begin_wait(SIGNAL, name, timeout_ms)])
-        outcome = self.ledger.steps[number].outcome
-        self._seen.setdefault(number, self.ledger.count)
-        assert outcome is not None
-        if outcome.error:
-            raise TimeoutError(f"the signal {name} has not come within {(timeout_ms or 0) / 1_000:g} s")
-        return calls.decode(self._store.read(outcome.data))
+    def signal(self, name: str) -> StepFuture:
+        return self._waiter.signal(name)
 
-    def _begin_wait(self, kind: str, name: str, wait_ms: Millis | None) -> int:
-        self._check_thread()
-        spec = self.ledger.next(kind, name, wait_ms=wait_ms)
-        if spec.number not in self.ledger.steps:
-            self.flush()
-            self.ledger.send(begin=(spec,))
-        return spec.number
-
-    # ---- waiting
-
-    def wait_for_all(self, numbers: Iterable[int]) -> None:
-        self._check_thread()
-        self.flush()
-        for number in sorted(numbers, reverse=True):  # the last one tends to end last, which saves replays
-            while not self.ledger.has_ended(number):
-                spec, linger_ms = self.ledger.steps[number].spec, self.ledger.linger_ms
-                is_far = spec.kind == SIGNAL or (spec.wait_ms or 0) >= linger_ms
-                self.ledger.send(awaits=number, linger_ms=0 if is_far else linger_ms)
-
-    def in_order_of_ends(self, numbers: set[int], timeout_s: float | None) -> Generator[int, None, None]:
-        """Yield the steps as they end. Raises TimeoutError, if a timer has ended before them."""
-        ledger, left = self.ledger, set(numbers)
-        timer = 0 if timeout_s is None else self._begin_wait(SLEEP, TIMEOUT, _milliseconds(timeout_s))
-        ended = sorted(filter(ledger.has_ended, (*left, timer)), key=lambda number: ledger.steps[number].order)
-        known = len(ledger.ended)
-        while left:
-            for number in ended:
-                if number == timer:
-                    self._expired[timer] = ledger.count
-                    self._given_up.update(dict.fromkeys(left, ledger.count))
-                    raise TimeoutError(f"{len(left)} of {len(numbers)} steps have not ended after {timeout_s} s")
-                left.remove(number)
-                self._seen.setdefault(number, ledger.count)
-                yield number
-                if not left:
-                    return
-            self.wait_for_all(())
-            if known == len(ledger.ended):
-                ledger.send(awaits=ANY, linger_ms=ledger.linger_ms)
-            ended = [number for number in ledger.ended[known:] if number in left or number == timer]
-            known = len(ledger.ended)
+    def completed(self, futures: Sequence[Any], timeout_s: float | None, *, needs_all: bool = False) -> Iterator[Any]:
+        for future in futures:
+            if not isinstance(future, StepFuture):
+                raise TypeError(f"a workflow can only wait for its own steps and signals, not for {future!r:.80}")
+        timeout_ms = None if timeout_s is None else _milliseconds(timeout_s)
+        if not needs_all:
+            return self._waiter.completed(futures, timeout_ms)
+        self._waiter.all_completed(futures, timeout_ms)
+        return iter(futures)
 
     def failed(self, number: int) -> bool:
         return first_failure([self.ledger.steps[number]]) is not None
 
-    def read(self, number: int) -> tuple[Any, BaseException | None]:
-        """Wait for a call or a job. Return its value and its exception."""
-        if not self.ledger.has_ended(number):
-            self.wait_for_all([number])
-        self._seen.setdefault(number, self.ledger.count)
-        self._read.add(number)
-        try:
-            return value_of(self.ledger.steps[number], self._store), None
-        except BaseException as error:  # noqa: BLE001  what the step has raised
-            return None, error
+    # ---- what each replay would repeat
+
+    def start(self, function: Function, args: Any, kwargs: Any) -> Never:
+        raise FailedPrecondition(
+            f"a workflow cannot start {function.__name__}, because each replay would start another job; use `submit` "
+            "or `map`, or start the job in a task, with `id=tiflow.current().key`"
+        )
+
+    start_map = start
+
+    def put(self, value: object, project: str) -> Never:
+        raise FailedPrecondition("a workflow cannot use put; return the value from a task, and pass its future")
 
     # ---- the end
 
     def finish(self, value: Any) -> Any:
         """Wait for all steps, and return the value with the values of its futures. Raises the first exception of a
         step that nothing has read."""
+        self.ledger.check_caller()
+        pickled, numbers = b"", tuple[int, ...]()
+        if type(value) not in (type(None), bool, int, float, str, bytes):
+            pickled, numbers = data.dump(value)  # first, because the future of a signal may begin a step
         self.ledger.check_complete("the end of the function")
         self.flush()
-        self.wait_for_all(self.ledger.running())
-        if type(value) not in (type(None), bool, int, float, str, bytes):
-            pickled, numbers = data.dump(value)
-            value = data.load(pickled, lambda number: StepFuture(number).result()) if numbers else value
-        read = self._read.union(*self._inputs.values())
+        self._waiter.wait_for_all(self.ledger.running())
+        if numbers:
+            value = data.load(pickled, lambda number: StepFuture(self._waiter, number).result())
+        read = self._waiter.was_read.union(*self._inputs.values())
         for number, step in sorted(self.ledger.steps.items()):
             if step.spec.kind in (CALL, JOB) and number not in read and self.failed(number):
-                StepFuture(number).result()
+                StepFuture(self._waiter, number).result()
         return value
 
     def finish_calls(self) -> None:
         """Wait for the calls of a function that has raised an exception. Some may be there to clean up."""
         self.flush()
-        running_steps, canceled = self.ledger.running(), set[int]()  # children, and the calls that wait for them
+        running_steps = self.ledger.running()
+        # signals that have not arrived, children, and the calls that wait for either
+        canceled = {one for one, step in self.ledger.steps.items() if step.spec.kind == SIGNAL and not step.outcome}
         for number in sorted(running_steps):
             spec = self.ledger.steps[number].spec
             if spec.kind == JOB or not canceled.isdisjoint(spec.needs):
                 canceled.add(number)
-        self.wait_for_all(set(running_steps) - canceled)
+        self._waiter.wait_for_all(list(set(running_steps) - canceled))
 
     def record_end(self, make: Callable[[], Outcome]) -> None:
         """Record the outcome of the function, with the failures and timeouts that a retry must keep."""
         ledger = self.ledger
-        timers = (number for number, seen_at in self._expired.items() if seen_at < ledger.count)
+        timers = (number for number, seen_at in self._waiter.expired.items() if seen_at < ledger.count)
         needs = tuple(sorted(self._kept_failures().union(timers))[:NEEDS_MAX])
         if (spec := ledger.next(END)).number not in ledger.steps:
             ledger.send(begin=(replace(spec, needs=needs),), outcome=make())
@@ -311,8 +297,8 @@ class Replay:
         """Return the failed steps that the function has seen, or stopped waiting for, before it began another step,
         and their failed inputs. If it has met none since its last step, a retry ends the same, so all are kept."""
         count, failed = self.ledger.count, set(filter(self.failed, self.ledger.ended))
-        met_at = self._given_up | self._seen
-        if count not in self._expired.values() and not any(met_at.get(number) == count for number in failed):
+        met_at = self._waiter.given_up | self._waiter.seen
+        if count not in self._waiter.expired.values() and not any(met_at.get(number) == count for number in failed):
             return failed
         kept = {number for number in failed if met_at.get(number, count) < count}
         for number in reversed(self._inputs):

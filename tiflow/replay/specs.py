@@ -4,15 +4,15 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from msgspec.structs import replace
 
 from tiflow.client.options import JobOptions, PoolOptions, checked, group_spec, job_spec
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, pickler
+from tiflow.python.runner import Function, callable_of
 from tiflow.replay.data import Arguments
-from tiflow.sdk.workflow import Workflow, as_job
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
 
@@ -48,18 +48,25 @@ def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> Group
     )
 
 
-def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any], item: Arguments) -> JobSpec:
-    """`options`: `JobOptions`. Raises InvalidArgument, and the errors of pickling."""
-    given = with_jobs(options, lambda job: child(master, job._function, job._job_options(), Arguments()))
+def child(master: GroupSpec, workflow: Any, item: Arguments, id: str = "") -> JobSpec:
+    """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
+    function = callable_of(workflow)
+    given = with_jobs(workflow._job_options(), lambda follow_up: child(master, follow_up, Arguments()))
+    if id:
+        given.setdefault("id", id)
     given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
     return job_spec(
         (with_items(_group(master, work_of(master, function), given), MASTER_GROUP, [item]),), given, open=True
     )
 
 
-def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Workflow[..., Any]], JobSpec]) -> dict[str, Any]:
+def is_workflow(value: object) -> TypeGuard[Function]:
+    return isinstance(value, Function) and value.is_workflow
+
+
+def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
     """Check `JobOptions`, and replace the functions in `on_failure` and `on_success` by their specs."""
-    jobs = {key: job for key in ("on_failure", "on_success") if (job := as_job(options.get(key)))}
+    jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
     return checked({**options, **{key: spec_of(job) for key, job in jobs.items()}}, JobOptions)
 
 
@@ -79,5 +86,8 @@ def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> Group
         directory=master.directory,
         packages=packages,
         secrets=master.secrets | group.secrets,
+        env=master.env | group.env,
+        setup=group.setup or master.setup,
+        keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else master.keep_warm_ms,
         attachments=tuple(one for one in master.attachments if not one.stop and one.role in roles),
     )

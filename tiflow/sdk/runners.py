@@ -1,12 +1,6 @@
 """Chooses the runner of a call."""
 
-import inspect
-from collections.abc import Iterable
-from typing import Any, cast
-
-from tiflow.client.calls.call_options import pool_options, retry_on_of
-from tiflow.python import running
-from tiflow.python.runner import Arguments, Function, Runner, callable_of, workflow_runner
+from tiflow.python.runner import Runner, replay_runner
 
 
 def current_runner() -> Runner:
@@ -17,27 +11,3 @@ def current_runner() -> Runner:
     from tiflow.client.connect import current_client  # most worker processes never need the client
 
     return current_client()._calls.runner
-
-
-def replay_runner() -> Runner | None:
-    if running.job is not None:
-        return cast("Runner", _Steps())
-    return workflow_runner.get()
-
-
-class _Steps:
-    def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        options = function.explicit_options
-        if inspect.iscoroutinefunction(function):
-
-            async def result() -> Any:
-                return self.submit(function, [(args, kwargs)])[0].result()
-
-            return result()
-        given = pool_options(options) if options else {}
-        return running.job.call(callable_of(function), given, retry_on_of(options), args, kwargs)
-
-    def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        options = function.explicit_options
-        given = pool_options(options)
-        return [running.job.submit(callable_of(function), given, retry_on_of(options), *call) for call in calls]

@@ -8,8 +8,9 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, ove
 
 from tiflow.client.calls.call_options import CallOptions, pool_options
 from tiflow.python.future import Future
-from tiflow.python.runner import Function, Runner
-from tiflow.sdk.runners import current_runner, replay_runner
+from tiflow.python.runner import Function, Runner, replay_runner
+from tiflow.sdk.current import call_locally
+from tiflow.sdk.runners import current_runner
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -34,7 +35,7 @@ class Task(Function, Generic[P, R]):
         """Run the function in this process, without its options. In a workflow, the call is a recorded step."""
         runner = replay_runner()
         if runner is None:
-            return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
+            return call_locally(self.run_here, args, kwargs)  # type: ignore[no-any-return]
         return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
 
     @overload

@@ -4,12 +4,12 @@ import sys
 from collections.abc import Generator, Iterable
 from concurrent import futures as standard
 from concurrent.futures import Future
-from contextlib import closing
-from typing import Any, TypeVar, cast, overload
+from contextlib import closing, suppress
+from typing import Any, TypeVar, overload
 
 from tiflow.client.display.progress_bar import ProgressBar, hidden
-from tiflow.python import running
-from tiflow.replay import futures as steps
+from tiflow.python.runner import replay_runner
+from tiflow.spec.steps import wait_ms
 
 T = TypeVar("T")
 
@@ -24,8 +24,8 @@ def as_completed(
         timeout: Time limit in seconds for all of them, after which TimeoutError is raised.
         progress: Show a progress bar in a notebook, or on stderr if that is a terminal.
     """
-    if running.job is not None:
-        yield from cast("Any", steps.as_completed(futures, timeout))
+    if (runner := replay_runner()) is not None:
+        yield from runner.completed(list(dict.fromkeys(_checked(futures))), _seconds(timeout))
         return
     from tiflow.client.display import notebook  # not in worker processes
 
@@ -55,9 +55,25 @@ def wait(
     futures: Iterable[Future[T]], timeout: float | None = None, return_when: str = standard.ALL_COMPLETED
 ) -> "standard._base.DoneAndNotDoneFutures[T]":
     """Wait for futures like `concurrent.futures.wait`, also in a durable job."""
-    if running.job is not None:
-        return cast("standard._base.DoneAndNotDoneFutures[T]", steps.wait(futures, timeout, return_when))
-    return standard.wait(futures, timeout, return_when)
+    runner = replay_runner()
+    if runner is None:
+        return standard.wait(futures, timeout, return_when)
+    if return_when not in (standard.ALL_COMPLETED, standard.FIRST_COMPLETED, standard.FIRST_EXCEPTION):
+        raise ValueError(f"Invalid return condition: {return_when!r}")
+    wanted, done = list(dict.fromkeys(_checked(futures))), set()
+    needs_all = timeout is None and return_when == standard.ALL_COMPLETED
+    with suppress(TimeoutError):
+        for future in runner.completed(wanted, _seconds(timeout), needs_all=needs_all):
+            done.add(future)
+            if return_when == standard.FIRST_COMPLETED:
+                break
+            if return_when == standard.FIRST_EXCEPTION and future.exception() is not None:
+                break
+    return standard._base.DoneAndNotDoneFutures(done, set(wanted) - done)
+
+
+def _seconds(timeout: Any) -> float | None:
+    return None if timeout is None else wait_ms(timeout, "timeout") / 1_000
 
 
 @overload
@@ -78,9 +94,11 @@ def gather(
 
     The other arguments are those of `as_completed`. In a coroutine, use `await asyncio.gather(*futures)`.
     """
-    if running.job is not None:
-        return steps.gather(futures, timeout, return_exceptions=return_exceptions)
     ordered = _checked(futures)
+    if (runner := replay_runner()) is not None:
+        for future in runner.completed(list(dict.fromkeys(ordered)), _seconds(timeout), needs_all=True):
+            future.exception()  # a failure that nothing has read fails the workflow
+        return [_outcome(future) if return_exceptions else future.result() for future in ordered]
     with closing(as_completed(ordered, timeout, progress=progress)) as ended:
         for future in ended:
             if not return_exceptions:

@@ -9,13 +9,13 @@ from datetime import datetime, timedelta
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
-from tiflow.base.values import parse_duration_ms
 from tiflow.client.calls.call_options import pool_options
 from tiflow.client.options import FollowUp, check_name
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.python import running
-from tiflow.spec.model import Limits, Millis
-from tiflow.spec.steps import NAME_CHARS_MAX, WAIT_MS_MAX
+from tiflow.python.future import Future
+from tiflow.python.runner import Function, replay_runner
+from tiflow.spec.model import Limits
+from tiflow.spec.steps import NAME_CHARS_MAX, wait_ms
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
@@ -53,43 +53,69 @@ class DurableOptions(TypedDict, total=False):
     limits: Limits | None
 
 
-class Workflow(Generic[P, T]):
-    """A function that can run as a durable job, as `tiflow.workflow` returns it."""
+class Workflow(Function, Generic[P, T]):
+    """A function whose steps the cluster records, as `tiflow.workflow` returns it."""
+
+    __slots__ = ()
+    is_workflow = True
 
     def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
-        self._function = function
-        self._options = {name: value for name, value in options.items() if value is not None}
+        super().__init__(function, options)
         for name in options:
             check_name(name, DurableOptions.__annotations__)
         self._job_options()  # reports mistakes at the line that has them
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run the function in this process. Options have no effect. In another job, it takes steps for that one."""
-        return self._function(*args, **kwargs)
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run the function in this process, without its options. In another workflow, it takes steps for that one."""
+        return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "JobHandle":
-        """Start a job on the current cluster. From then on it does not need this process."""
-        if running.job is not None:
-            raise FailedPrecondition("a workflow cannot use `start`; use `submit` to start a child")
-        from tiflow.client.connect import current_client
+        """Start a job on the cluster, and return it. The job does not need this process.
+
+        Raises:
+            FailedPrecondition: No cluster is configured or connected, or the caller is a workflow.
+            InvalidArgument: An option is invalid, or an argument cannot be pickled.
+            AlreadyExists: Another job has the same `id`.
+        """
+        self.check_outermost()
+        if (runner := replay_runner()) is not None:
+            runner.start(self, args, kwargs)  # raises the error
+        from tiflow.client.connect import current_client  # most worker processes never need the client
         from tiflow.client.workflows.submission import submit
 
         return submit(current_client(), self, args, kwargs)
 
-    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
-        """In another workflow, start this workflow as a child and return its future."""
-        if running.job is None:
-            raise FailedPrecondition("only a workflow can submit another workflow; use `start`")
-        return running.job.start(self._function, self._job_options(), args, kwargs)
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "JobHandle":
+        """Like `start`, without blocking the event loop."""
+        import asyncio  # most worker processes never need it
+
+        return await asyncio.to_thread(self.start, *args, **kwargs)
+
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "Future[T]":
+        """In another workflow, start this workflow as a child, and return its future.
+
+        Raises:
+            FailedPrecondition: The caller is not a workflow.
+        """
+        self.check_outermost()
+        runner = replay_runner()
+        if runner is None:
+            raise FailedPrecondition(
+                f"only a workflow on the cluster can submit the workflow {self.__name__}; write {self.__name__}.start()"
+            )
+        future: Future[T] = runner.submit(self, [(args, kwargs)])[0]
+        return future
 
     def options(self, **options: Unpack[DurableOptions]) -> "Workflow[P, T]":
         """Return the same function with other options, as in ``order.options(id="order-42").start(42)``."""
-        return Workflow(self._function, self._options | options)
+        return Workflow(self, options)
 
     def _job_options(self) -> dict[str, Any]:
         """Return `JobOptions`."""
-        own = {name: value for name, value in self._options.items() if name in _OWN_OPTIONS}
-        given = pool_options({n: value for n, value in self._options.items() if n not in (*own, *SCHEDULE_OPTIONS)})
+        own = {name: value for name, value in self.explicit_options.items() if name in _OWN_OPTIONS}
+        given = pool_options(
+            {n: value for n, value in self.explicit_options.items() if n not in (*own, *SCHEDULE_OPTIONS)}
+        )
         if "timeout_s" in given:
             given["job_timeout_s"] = given.pop("timeout_s")
         return given | own
@@ -130,23 +156,16 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Du
         raise TypeError(f"tiflow.workflow needs a function, got {function!r:.80}; options have names, as in cron=...")
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
         raise TypeError(
-            f"{function.__name__}: a job cannot have `async` or `yield`, because its steps must have a fixed order; "
+            f"{function.__name__}: a workflow cannot have `async` or `yield`, because its steps must have a fixed order; "
             "its tasks can be async, and `submit` runs them in parallel"
         )
 
     if _defines_class(inspect.unwrap(function).__code__):
         raise TypeError(
-            f"{function.__name__}: a job cannot define a class, because each replay would make another one, which "
+            f"{function.__name__}: a workflow cannot define a class, because each replay would make another one, which "
             "recorded values do not have; move it to the top of the module"
         )
-
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:  # a real function, as for tasks
-        return function(*args, **kwargs)
-
-    made: Workflow[..., Any] = Workflow(call, options)
-    vars(call).update(start=made.start, submit=made.submit, options=made.options)
-    return call
+    return Workflow(function, options)
 
 
 def _defines_class(code: CodeType) -> bool:
@@ -155,16 +174,10 @@ def _defines_class(code: CodeType) -> bool:
     return any(not one.co_flags & inspect.CO_NEWLOCALS for one in inner)
 
 
-def as_job(function: object) -> Workflow[..., Any] | None:
-    """Return the `Workflow` of a decorated function; None for all other objects."""
-    owner = getattr(vars(function).get("submit"), "__self__", None) if inspect.isfunction(function) else function
-    return owner if isinstance(owner, Workflow) else None
-
-
 def sleep(duration: float | str | timedelta | datetime) -> None:
     """Wait for seconds, a duration such as ``"3d"``, or until a time with a time zone.
 
-    In a durable job this is a step, during which the job has no process. Elsewhere it is `time.sleep`.
+    In a workflow this is a step, during which the job has no process. Elsewhere it is `time.sleep`.
 
     Raises:
         InvalidArgument: The duration is invalid, or longer than ten years.
@@ -173,38 +186,30 @@ def sleep(duration: float | str | timedelta | datetime) -> None:
         if duration.tzinfo is None:
             raise InvalidArgument(f"duration = {duration}: has no time zone, and executors may differ; add one")
         duration = duration.timestamp() - time.time()
-    duration_ms = _duration_ms(duration, "duration")
-    if running.job is None:
+    duration_ms, runner = wait_ms(duration, "duration"), replay_runner()
+    if runner is None:
         time.sleep(duration_ms / 1_000)
     else:
-        running.job.sleep(duration_ms)
+        runner.sleep(duration_ms)
 
 
-class _Signal:
-    def __init__(self, name: str) -> None:
-        self._name = name
+def signal(name: str) -> "Future[Any]":
+    """In a workflow, return a future for the value of the next signal with this name; see `Job.signal`.
 
-    def result(self, timeout: float | str | timedelta | None = None) -> Any:
-        timeout_ms = None if timeout is None else _duration_ms(timeout, "timeout")
-        return running.job.wait_for_signal(self._name, timeout_ms)
+    Signals are kept in order until the workflow receives them. A future receives its signal when a wait reports the
+    future as done, or when it is passed to a task. So a wait that times out or loses a race consumes no signal.
 
-
-def signal(name: str) -> _Signal:
-    """In a workflow, return a future of the next signal with this name."""
+    Raises:
+        FailedPrecondition: The caller is not a workflow that runs on the cluster.
+    """
     check_signal_name(name)
-    if running.job is None:
-        raise FailedPrecondition("only a workflow receives signals, and only in the cluster; run it with `start`")
-    return _Signal(name)
+    runner = replay_runner()
+    if runner is None:
+        raise FailedPrecondition("only a workflow receives signals, and only on the cluster; run it with `start`")
+    future: Future[Any] = runner.signal(name)
+    return future
 
 
 def check_signal_name(name: object) -> None:
     if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
         raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
-
-
-def _duration_ms(value: Any, key: str) -> Millis:
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        value = f"{max(value, 0):.3f}s"
-    return parse_duration_ms(value, key, 0, WAIT_MS_MAX)

@@ -4,10 +4,12 @@ A step is something that the function of a job does once: a call of a task, anot
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
-from typing import Annotated, Final, TypeAlias
+from datetime import timedelta
+from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import Meta
 
+from tiflow.base.values import duration_ms
 from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
@@ -19,7 +21,6 @@ END: Final = "end"  #: the outcome of the function, unless the result of its tas
 
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
-TIMED_OUT: Final = "timed out"  #: the error of a wait for a signal that has not come
 # The next five are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
@@ -36,6 +37,15 @@ Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 
+def wait_ms(duration: Any, key: str) -> Millis:
+    """Convert the duration of a wait. A negative number counts as zero. Raises InvalidArgument."""
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    if type(duration) in (int, float):
+        duration = max(duration, 0)
+    return duration_ms(duration, key, 0, WAIT_MS_MAX)
+
+
 class StepSpec(Record, frozen=True):
     """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
 
@@ -46,7 +56,7 @@ class StepSpec(Record, frozen=True):
     line: Name = ""  #: FILE:LINE of the function that has begun it
     #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
-    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep; the timeout of a signal
+    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
 
     @property
@@ -54,6 +64,10 @@ class StepSpec(Record, frozen=True):
         """What its key depends on. After a restore, the function may wait more or less often before it comes to this
         step, or take another branch, so `number` would be wrong."""
         return f"{self.kind}/{self.name}/{self.ordinal}"
+
+    @property
+    def is_timeout(self) -> bool:
+        return (self.kind, self.name) == (SLEEP, TIMEOUT)
 
     @property
     def is_full(self) -> bool:
@@ -88,6 +102,7 @@ class Step(Record, frozen=True):
     met: int = 0  #: position of the first of `spec.needs` that had not ended when they were last checked
     child_uid: int = 0
     child_id: str = ""
+    arrival: int = 0  #: of a signal that has arrived: its position among all signals to the job, from 1
 
     @property
     def due_at_ms(self) -> Millis | None:
@@ -107,6 +122,13 @@ class Need(Record, frozen=True):
     data_bytes: Amount = 0
     jobs: Amount = 0
     tasks: Amount = 0
+
+
+class Crash(Record, frozen=True):
+    """The process of a workflow has died while it ran a step, so the attempt counts against that step."""
+
+    step: int
+    error: str
 
 
 class StepRequest(Record, frozen=True):
@@ -141,6 +163,7 @@ class StepReply(Record, frozen=True):
     is_full: bool = False  #: whether it was rejected for a limit, so that it may succeed after steps have ended
     need: Need | None = None  #: what its project has no room for, if that limit is a quota
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
+    crash: Crash | None = None  #: for the job master, until the step is recorded
 
 
 class StepPage(Record, frozen=True):

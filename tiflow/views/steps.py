@@ -23,11 +23,11 @@ class StepInfo(Struct, frozen=True):
     number: int  #: counts from 1, in the order in which the function has begun the steps
     kind: str  #: call, job, sleep, signal, or end for the outcome of the function itself
     name: str  #: of the task, the job or the signal; "" for other steps
-    state: str  #: waiting, running, succeeded, failed, timed-out or canceled
+    state: str  #: waiting, running, succeeded, failed or canceled
     line: str  #: FILE:LINE at which the function has begun it
     began_at_ms: Millis  #: when it was recorded
     ended_at_ms: Millis | None = None  #: its end; None before that
-    due_at_ms: Millis | None = None  #: end of the sleep, or timeout of the signal, while the job waits for it
+    due_at_ms: Millis | None = None  #: end of the sleep or timeout, while the job waits for it
     attempt: int = 0  #: the latest or next attempt of a call; 0 for other steps
     group: str = ""  #: with `index`: the task that has the output of a call; "" for other steps
     index: int = 0  #: see `group`
@@ -58,7 +58,7 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
     if outcome is None:
         state, attempt = page.states[spec.number]
     else:
-        state, attempt = "succeeded" if not error else "timed-out" if spec.kind == SIGNAL else "failed", step.attempt
+        state, attempt = "succeeded" if not error else "failed", step.attempt
     return StepInfo(
         number=spec.number,
         kind=spec.kind,

@@ -12,11 +12,11 @@ from msgspec.structs import astuple
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tiflow.python import calls
-from tiflow.replay.perform import CurrentStep
+from tiflow.python.running import CurrentAttempt
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.spec.model import MASTER_GROUP, Blob
-from tiflow.spec.steps import CALL, END, JOB, SIGNAL, TIMEOUT, Step, StepReply, StepRequest
+from tiflow.spec.steps import CALL, END, JOB, TIMEOUT, Step, StepReply, StepRequest
 
 #: parts of the errors with which tasks may fail
 _EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError")
@@ -67,13 +67,14 @@ class Model:
 
     # ---- what processes do
 
-    def effect(self, process: Process, step: CurrentStep, name: str) -> tuple[tuple[int, ...], bool]:
+    def effect(self, process: Process, step: CurrentAttempt, name: str) -> tuple[tuple[int, ...], bool]:
         """Return a new value, and whether the step fails."""
         job, number, placement = (
             self.jobs[process.uid],
-            step.number,
+            step.step,
             self._state().placements.get(process.placement.id),
         )
+        step = step._replace(attempt=process.placement.attempt)  # the state knows an attempt by this number
         self.require((number, step.attempt) not in job.effects, "two effects in one attempt", process, step)
         self.counts["effects after a loss"] += name in self._keys and number not in job.attempts
         self.require(self._effects.setdefault(step.key, name) == name, "two effects have one key", step, name)
@@ -111,6 +112,12 @@ class Model:
         sent, at = self.jobs[process.uid].signals.get(name, []), process.signals.count(name)
         self.require(sent[at : at + 1] == [value], "a signal is out of order", process, value, at, sent)
         process.signals.append(name)
+
+    def check_first(self, process: Process, names: list[str], value: int) -> None:
+        """The winner of a race has arrived before the next signal of each loser. Values rise with each signal."""
+        for name in names:
+            waiting = self.jobs[process.uid].signals.get(name, [])[process.signals.count(name) :]
+            self.require(min(waiting, default=value) >= value, "a later signal wins a race", process, value, waiting)
 
     def check_request(self, process: Process, data: bytes) -> None:
         request, job = msgpack.decode(data, type=StepRequest), self.jobs[process.uid]
@@ -159,9 +166,6 @@ class Model:
         self.require(not unclaimed, "a child is not adopted after a rebuild", step)
         if spec.wait_ms and not outcome.data:
             self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
-        if spec.kind == SIGNAL and outcome.error:
-            left = [one for one in state.steps.of(job.uid).signals.values() if one.name == spec.name]
-            self.require(all(one.is_taken for one in left), "a wait times out although it has a signal", step)
         if spec.kind == CALL and not outcome.error:
             value = calls.value_of(self._blobs.get(outcome.data, outcome.data))
             self.require(value[:4] == known.effects.get((spec.number, step.attempt)), "a wrong outcome", step)

@@ -4,6 +4,7 @@ from tests.sim.raft.planted import Edit, Plant
 from tiflow.master.archive import takeover
 from tiflow.master.leader import dispatch
 from tiflow.replay import entry, perform
+from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
 from tiflow.sched.apply import jobs, step_retry, steps, tasks, unarchive
@@ -51,7 +52,7 @@ PLANTS = {
         (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
     ),
     "signal-taken-twice": Plant(
-        (Edit(steps, "_begin", " and not one.is_taken", ""),), changes={"signal": 0.02}, seeds=(9, 10)
+        (Edit(steps, "_begin", " and not signal.is_taken", ""),), changes={"signal": 0.02}, seeds=(9, 10)
     ),
     "signal-accepted-twice": Plant(
         (Edit(steps, "send_signal", "command.token in steps.signals", "False"),),
@@ -59,7 +60,7 @@ PLANTS = {
         seeds=(8, 109),
     ),
     "ends-by-number": Plant(
-        (Edit(Replay, "in_order_of_ends", "ledger.steps[number].order", "number"),), changes=_KILLS, seeds=(0, 9)
+        (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(0, 9)
     ),
     "replay-not-compared": Plant(
         (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0, 2)

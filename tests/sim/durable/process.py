@@ -10,7 +10,7 @@ from msgspec import msgpack
 from tiflow.errors import TaskStopped
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.python import running
-from tiflow.replay import entry, perform
+from tiflow.replay import entry
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.model import Placement
 from tiflow.spec.failures import CannotRun, TryAgain
@@ -44,7 +44,8 @@ class Process:
         self.position = 0  #: in `history`
         self.signals: list[str] = []
         self._calls, self._spec, self._call_id, self._reply = calls, spec, 0, b""
-        self._globals: tuple[Any, Any] = None, None
+        self._current: running.CurrentAttempt | None = None
+        self._step = 0
         self._greenlet = greenlet(self._run)
 
     def __repr__(self) -> str:
@@ -56,15 +57,14 @@ class Process:
         """Run until the next boundary."""
         Process.current = self
         os.environ.update(TIFLOW_JOB_ID=self.placement.job_id, TIFLOW_JOB_UID=str(self.uid))
-        running.job, perform._current = self._globals
+        running.current = self._current
         try:
             self._greenlet.throw(error) if error else self._greenlet.switch()
         finally:
-            self._globals = running.job, perform._current
-            running.job = perform._current = None
+            self._current, running.current = running.current, None
 
     def kill(self, kind: str = "failed") -> None:
-        self._exit(kind, error="killed" * (kind == "failed"))
+        self._exit(kind, error="killed" * (kind == "failed"), step=self._step)
         if self._greenlet:
             self.resume(Gone)
 
@@ -78,6 +78,9 @@ class Process:
             self.kill("canceled")
 
     # ---- in the process
+
+    def mark_step(self, number: int) -> None:
+        self._step = number
 
     def check_alive(self) -> None:
         if self.end is not None:

@@ -28,6 +28,8 @@ _WEIGHTS = {
     "as_completed": 2,
     "sleep": 1,
     "signal": 2,
+    "race": 2,
+    "forward": 0.5,
     "attempt": 3,
     "fail": 0.3,
 }
@@ -60,6 +62,8 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
             "as_completed": lambda: [timeout, draw(rng, rng.randint(0, 1), 0)],
             "sleep": lambda: [rng.choice((0, 0.01, 5, 86_400))],
             "signal": lambda: [rng.choice(SIGNALS), timeout],
+            "race": lambda: [rng.choices(SIGNALS, k=rng.randint(1, 3)), picks, timeout, rng.random() < 0.3],
+            "forward": lambda: [rng.choice(SIGNALS)],
             "attempt": lambda: [*blocks, rng.random() < 0.3],
         }
         return [name, *arguments.get(name, list)()]
@@ -171,6 +175,27 @@ class _Run:
         value = tiflow.signal(name).result(timeout=timeout)
         self._process.model.check_signal(self._process, name, value)
         self.see(value)
+
+    def race(self, names: list[str], picks: list[int], timeout: float | None, needs_all: bool) -> None:
+        """Wait for signals beside steps. The model notices if a future that has lost swallows a signal."""
+        signals = {tiflow.signal(name): name for name in names}
+        futures = done = [*signals, *self._pick(picks)]
+        if needs_all:
+            tiflow.gather(futures, timeout, return_exceptions=True)
+        else:
+            done = list(tiflow.wait(futures, timeout, FIRST_COMPLETED).done)
+        for future in done:
+            self.see(repr(future))
+            if future in signals:
+                self._process.model.check_signal(self._process, signals[future], future.result())
+                if not needs_all:
+                    self._process.model.check_first(self._process, names, future.result())
+
+    def forward(self, name: str) -> None:
+        """Pass a signal to a step, deeper in the arguments than a replay compares them."""
+        future = tiflow.signal(name)
+        act.submit(next(self._effects), self.seen, 0, [[[[[future]]]]])
+        self._process.model.check_signal(self._process, name, future.result())
 
     def attempt(self, body: list[Any], handler: list[Any], cleanup: list[Any], raises_again: bool) -> None:
         try:

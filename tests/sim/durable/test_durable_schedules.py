@@ -21,12 +21,13 @@ from tiflow.sched.state.commands import CancelJob, DeleteJob, TaskEvent, TaskEve
 from tiflow.spec import model, steps
 
 PLANTED_STEPS = 400
+RETRIED = {"retries": 1}
 ORDER = [
-    ["call", {}, [], 0],
-    ["submit", {}, [], 300],
-    ["submit", {}, [0], 0],
-    ["child", [["call", {}, [], 0]], [0]],
-    ["attempt", [["signal", "a", None], ["fail"]], [["call", {}, [0], 0]], [["sleep", 5]], False],
+    ["call", RETRIED, [], 0],
+    ["submit", RETRIED, [], 300],
+    ["submit", RETRIED, [0], 0],
+    ["child", [["call", RETRIED, [], 0]], [0]],
+    ["attempt", [["signal", "a", None], ["fail"]], [["call", RETRIED, [0], 0]], [["sleep", 5]], False],
     ["as_completed", None, []],
 ]
 

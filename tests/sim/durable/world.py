@@ -252,7 +252,7 @@ class World:
 
     def submit(self, id: str, program: list[Any]) -> None:
         code = GroupSpec(MASTER_GROUP, Python("", durable=True))
-        spec = _with_retry_policy(specs.child(code, programs.interpret, {"id": id}, Arguments([program])))
+        spec = _with_retry_policy(specs.child(code, programs.interpret, Arguments([program]), id))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 

@@ -36,7 +36,7 @@ def wait_for(gate: Path, value=None):
     return value
 
 
-@tiflow.task
+@tiflow.task(retries=1, backoff=0.01)
 def crash_once(log: Path):
     note(log, "crash")
     if log.read_text().count("crash") == 1:
@@ -69,13 +69,7 @@ def run(function, *args):
     return function(*args)
 
 
-@tiflow.task
-def _die_in(attempt: int | None) -> int:
-    if tiflow.current().attempt == attempt:
-        os._exit(1)
-    return tiflow.current().attempt
-
-
 def replay() -> None:
-    """Let the job go on in a replay."""
-    _die_in(_die_in(None))
+    """Let the workflow go on in a replay."""
+    if tiflow.current().fence == tiflow.task(lambda: tiflow.current().fence)():
+        os._exit(1)

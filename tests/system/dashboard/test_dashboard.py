@@ -411,7 +411,7 @@ def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluste
 
     client = cluster.client()
     job = client.function(client.deploy(approval).name).start()
-    person.opens(f"jobs/{job.id}", "Waits for step 1", "signal <b>approved*Waiting*Times out in")
+    person.opens(f"jobs/{job.id}", "Waits for step 1", "signal <b>approved*Waiting")
     person.finds_it_accessible()
     person.chooses("Signal…")
     person.page.get_by_label("Value").fill('{"by": "ada"}')

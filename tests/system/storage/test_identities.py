@@ -24,7 +24,6 @@ from tiflow.meta.tables import PROJECTION, open_engine
 from tiflow.rpc import api
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import History
-from tiflow.sdk.workflow import as_job
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 EFFECTS = 8
@@ -59,7 +58,7 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
     one = new_cluster(masters=1, executors=1, slots=4, metadata_url=url, master_config=config)
     client = one.client()
-    submit(client, as_job(payments.order.options(id="order")), (str(books),), {})
+    submit(client, payments.order.options(id="order"), (str(books),), {})
     client.run_python(f"{payments.__name__}:charge_and_wait", [str(books)] * 2, id="plain")
     wait_for_effects(books, 2)
     one.cli("cluster", "backup", str(file), check=True)

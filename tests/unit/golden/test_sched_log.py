@@ -661,7 +661,7 @@ class Recorder:
             ended = TaskEvent(own + 1 + index, index, index + 1, "succeeded", msgpack.encode([b"r"]))
             self.propose(TaskEvents(*on, (ended,)))
         self.propose(RecordSteps(own, begin=(StepSpec(9, END, needs=(2,)),), outcome=Outcome(b"e", "an error")))
-        self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True),)))
+        self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True, step=10),)))
         cancels = [one for one in due(state, (), self.now_ms) if isinstance(one, CancelJob)]
         parts = unarchive_commands(archive_of(state, job := state.jobs["durable"]), ())
         self.propose(*cancels, PruneJobs(state.revision, ((uid, job.mod_revision),)), *parts)

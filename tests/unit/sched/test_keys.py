@@ -12,6 +12,7 @@ from tiflow.master.replica.clocks import check_clock_for_restore
 from tiflow.meta.takeover import LostCluster
 from tiflow.sched.state.commands import (
     FORMAT,
+    DeleteJob,
     FireSchedule,
     PutSchedule,
     RestoreJob,
@@ -117,6 +118,16 @@ def test_the_same_request_has_another_key_in_another_project():
     key = cluster.apply(SubmitJob(SPEC, "token", START_MS)).key
 
     assert again.apply(SubmitJob(replace(SPEC, project="p"), "token", START_MS)).key != key
+
+
+def test_a_job_that_reuses_an_id_has_another_key():
+    cluster, spec = founded(), JobSpec("j", (GROUP,))
+    first = cluster.apply(SubmitJob(spec, "first token", START_MS))
+    cluster.register(slots=1)
+    cluster.event(cluster.schedule()[0], "succeeded")
+    cluster.apply(DeleteJob("j"))
+
+    assert cluster.apply(SubmitJob(spec, "second token", START_MS)).key != first.key
 
 
 def test_each_failure_is_one_notification_and_so_is_the_success():

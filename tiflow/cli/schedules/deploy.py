@@ -6,7 +6,7 @@ from contextlib import redirect_stdout
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -62,13 +62,12 @@ def _outcome(one: "Deployment") -> str:
 
 def _jobs_in(file: str) -> list[Any]:
     """Return the jobs that a file defines. Those that it only imports are left out."""
-    from tiflow.replay.specs import name_of
-    from tiflow.sdk.workflow import as_job
+    from tiflow.replay.specs import is_workflow, name_of
 
     module, found = _import(file), dict[str, Any]()
     for value in list(vars(module).values()):
-        is_own = type(value) is FunctionType and value.__module__ == module.__name__
-        if is_own and as_job(value) and found.setdefault(name := name_of(value), value) is not value:
+        is_own = is_workflow(value) and value.__module__ == module.__name__
+        if is_own and found.setdefault(name := name_of(value), value) is not value:
             raise InvalidArgument(f"{file}: two jobs would be deployed as {name}; rename one of the functions")
     if not found:
         raise InvalidArgument(f"{file}: has no jobs; put @tiflow.workflow above a function at its top level")

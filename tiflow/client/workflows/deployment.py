@@ -15,10 +15,10 @@ from tiflow.client.handle import JobHandle
 from tiflow.client.shipping import ship
 from tiflow.client.workflows import submission
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
+from tiflow.python.runner import Function
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments
 from tiflow.rpc import api
-from tiflow.sdk.workflow import SCHEDULE_OPTIONS, Workflow, as_job
 from tiflow.spec import names
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -29,20 +29,21 @@ from tiflow.views.records import ENDED, Deployment, ScheduleInfo
 _DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "missed": "skip"}
 
 
-def deploy(client: Client, function: object, project: str, dry_run: bool) -> Deployment:
+def deploy(client: Client, job: object, project: str, dry_run: bool) -> Deployment:
     """See `Client.deploy`."""
-    if (job := as_job(function)) is None:
-        raise InvalidArgument(f"job = {function!r:.80}: must be a function with the decorator @tiflow.workflow")
-    name = specs.name_of(job._function)
-    settings = _DEFAULTS | {key: job._options[key] for key in SCHEDULE_OPTIONS if key in job._options}
+    if not specs.is_workflow(job):
+        raise InvalidArgument(f"workflow = {job!r:.80}: must be a function with the decorator @tiflow.workflow")
+    job.check_outermost()
+    name = specs.name_of(job)
+    settings = _DEFAULTS | {key: job.explicit_options[key] for key in _DEFAULTS if key in job.explicit_options}
     if settings["cron"]:
         _check_needs_no_arguments(job, settings["cron"])
-    project = project or job._options.get("project", "")
+    project = project or job.explicit_options.get("project", "")
     name = names.qualified(name, project)
     known = _find(client, name)
     if known is not None and not known.version:
         raise AlreadyExists(f"schedule {name} exists, and is not a deployed job; delete it, or rename the function")
-    function = f"{job._function.__module__}:{job._function.__qualname__}"
+    function = f"{job.__module__}:{job.__qualname__}"
     if known is not None and known.function != function:
         raise AlreadyExists(
             f"{name} is deployed from {known.function}; rename {function}, or run `tiflow schedule delete {name}`"
@@ -60,12 +61,12 @@ def deploy(client: Client, function: object, project: str, dry_run: bool) -> Dep
     )
 
 
-def _check_needs_no_arguments(job: Workflow[..., Any], cron: str) -> None:
+def _check_needs_no_arguments(job: Function, cron: str) -> None:
     try:
-        inspect.signature(job._function).bind()
+        inspect.signature(job).bind()
     except TypeError as error:
         raise InvalidArgument(
-            f'cron = "{cron}": a schedule passes no arguments, and {job._function.__name__} is {error}; give it a '
+            f'cron = "{cron}": a schedule passes no arguments, and {job.__name__} is {error}; give it a '
             "default, or remove cron"
         ) from None
 

@@ -17,17 +17,17 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, pickler, running, versions
 from tiflow.python.reducers import without_script_directory
+from tiflow.python.runner import callable_of
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments, job_arguments
-from tiflow.sdk.workflow import Workflow
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
 
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
 
-def submit(client: Client, job: Workflow[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
-    upload = client._upload_for(job._options)
+def submit(client: Client, job: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
+    upload = client._upload_for(job.explicit_options)
     spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
     if not client._has_same_python:  # otherwise it would wait forever
         client._has_same_python = submission.usable_slots(client._masters, spec.groups[0].selectors) > 0
@@ -44,16 +44,14 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
 
 
-def spec_of(
-    client: Client, job: Workflow[..., Any], item: Arguments, upload: Upload, *, is_deployed: bool = False
-) -> JobSpec:
+def spec_of(client: Client, job: Any, item: Arguments, upload: Upload, *, is_deployed: bool = False) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = specs.with_jobs(
         job._job_options(), lambda follow_up: spec_of(client, follow_up, Arguments(), upload, is_deployed=is_deployed)
     )
     with without_script_directory():
-        work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
+        work, _, attachments = submission.python_work(callable_of(job), (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
     modules = b"" if has_files else program.packed_modules(work.path)
     version = hashlib.sha256(modules + classes.without_ids(work.pickled))
@@ -71,7 +69,7 @@ def spec_of(
         assert isinstance(group.work, Python)
         deployed = replace(work.program, id=version.hexdigest())
         group = replace(group, work=replace(group.work, program=deployed))
-    labels = {"function": specs.name_of(job._function), "version": version.hexdigest()[:8]}
+    labels = {"function": specs.name_of(job), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(
         job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""

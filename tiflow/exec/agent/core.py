@@ -312,10 +312,10 @@ class Agent:
         return actions + self._fill(now)
 
     def worker_died(
-        self, slot: int, number: int, running: int | None, error: str, now: float, **used: Unpack[Used]
+        self, slot: int, number: int, running: int | None, error: str, now: float, step: int = 0, **used: Unpack[Used]
     ) -> list[Action]:
         """Free the slot of a worker process that died during the task `running`; None: between two tasks. The rest
-        of the batch had not started."""
+        of the batch had not started. `step`: the step that a workflow was running in this process."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
@@ -332,7 +332,15 @@ class Agent:
                 run_us = int(ran_s * 1e6)
                 self._record(batch, 1, kind, run_us, used, text)
                 self._report(
-                    batch, batch.next, batch.next + 1, kind, error=text, exit_code=exit_code, run_us=run_us, **used
+                    batch,
+                    batch.next,
+                    batch.next + 1,
+                    kind,
+                    error=text,
+                    exit_code=exit_code,
+                    step=step,
+                    run_us=run_us,
+                    **used,
                 )
                 batch.next += 1
             self._free_slot(slot, batch)
@@ -710,6 +718,7 @@ class Agent:
         error: str = "",
         exit_code: int = 0,
         final: bool = False,
+        step: int = 0,
         run_us: int = 0,
         **used: Unpack[Used],
     ) -> None:
@@ -722,6 +731,7 @@ class Agent:
                 error=error,
                 exit_code=exit_code,
                 final=final,
+                step=step,
                 run_us=run_us,
                 **used,
             )

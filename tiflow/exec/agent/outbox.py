@@ -39,6 +39,7 @@ class Report(Struct, array_like=True):
     cpu_us: int = 0
     memory_bytes: int = 0  #: peak memory of the largest task
     bytes: int = 64  #: approximate size on the wire
+    step: int = 0
 
 
 class Batch(Struct, frozen=True):
@@ -103,6 +104,7 @@ class Outbox:
         error: str = "",
         exit_code: int = 0,
         final: bool = False,
+        step: int = 0,
         run_us: int = 0,
         cpu_us: int = 0,
         memory_bytes: int = 0,
@@ -110,6 +112,7 @@ class Outbox:
         """Report that tasks [start, stop) ended without a result."""
         report = Report(placement, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes)
         report.bytes += 4 * len(error)
+        report.step = step
         self._end(report)
 
     def take(self) -> Batch:

@@ -68,6 +68,7 @@ def event(report: Report) -> pb.TaskEvent:
         error=report.error,
         exit_code=report.exit_code,
         final=report.final,
+        step=report.step,
         run_us=report.run_us,
         cpu_us=report.cpu_us,
         memory_bytes=report.memory_bytes,

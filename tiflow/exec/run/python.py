@@ -141,7 +141,7 @@ class PythonDriver(Driver[WorkerProcess]):
 
     async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
-        position = worker.position()
+        position, step = worker.position(), worker.step
         running = position[0] if position is not None else None
         error = kill_reason or self._describe_death(end)
         if kill_reason:
@@ -158,7 +158,9 @@ class PythonDriver(Driver[WorkerProcess]):
             self._mark_shared(run)
         worker.close()
         memory_bytes = end.memory_bytes if isinstance(end, Exited) else 0
-        self._perform(self._agent.worker_died(run.slot, run.number, running, error, now(), memory_bytes=memory_bytes))
+        self._perform(
+            self._agent.worker_died(run.slot, run.number, running, error, now(), step, memory_bytes=memory_bytes)
+        )
 
     def _describe_death(self, end: ChildEnded) -> str:
         if isinstance(end, StartFailed):

@@ -207,6 +207,11 @@ class WorkerProcess:
         return position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
 
     @property
+    def step(self) -> int:
+        """The step that a workflow runs in this process now, or 0."""
+        return self._words[worker.STEP] & 0xFFFFFFFF
+
+    @property
     def next_index(self) -> int:
         """The first task of the batch whose End was not read."""
         assert self.run is not None

@@ -67,6 +67,7 @@ START = 8  #: first task of the batch; set like PLACEMENT
 NO_ROOM = 12  #: number of the last batch whose durable result has had to wait for room
 RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
+STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
 WORDS = 16
 ENDS_AT = WORDS * 8
 
@@ -254,6 +255,10 @@ class Worker:
     @property
     def is_leaving(self) -> bool:
         return self._leaves > 0
+
+    def mark_step(self, number: int) -> None:
+        """See `running.Process`."""
+        self._words[STEP] = number
 
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""

@@ -154,7 +154,10 @@ class StepRequests:
         has_returned = request.begin and request.begin[0].kind == END  # the end of the job frees its memory
         if not has_returned and memory_exhausted(state, job.spec.project):
             return _EXIT  # it is placed again when there is room
-        return _page(state.steps.of(uid).after(request.after))
+        reply, crash = _page(state.steps.of(uid).after(request.after)), state.groups[uid, MASTER_GROUP].crash
+        if crash is None or crash.step in state.steps.of(uid).steps:
+            return reply
+        return replace(reply, crash=crash)
 
     async def _unarchive_child(self, placement: Placement, step: StepSpec, child: JobSpec) -> None:
         """Return the job that has the key of this step to the state, so that its parent can adopt it."""

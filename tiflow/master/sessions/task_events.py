@@ -26,6 +26,7 @@ def task_event(event: pb.TaskEvent) -> TaskEvent:
         error=event.error and cut(event.error[:ERROR_CHARS_MAX]),
         exit_code=event.exit_code,
         final=event.final,
+        step=event.step,
         run_ms=event.run_us // (1_000 * max(1, event.stop - event.start)),
         cpu_us=min(event.cpu_us, AMOUNT_MAX),
         memory_bytes=min(event.memory_bytes, AMOUNT_MAX),

@@ -236,7 +236,7 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
         or len({spec.number for spec in begin}) != len(begin)
         or (len(begin) != group.count if group else len(begin) > 1)
         or (command.has_failed and len(begin) != 1)
-        or any(spec.wait_ms is not None for spec in begin if spec.kind not in (SLEEP, SIGNAL))
+        or any(spec.wait_ms is not None for spec in begin if spec.kind != SLEEP)
         or any(spec.needs and not (group or command.outcome) for spec in begin)
     ):
         raise InvalidField("begin", "does not match the other fields; use the same release of tiflow everywhere")

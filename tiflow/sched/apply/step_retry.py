@@ -20,7 +20,7 @@ from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Ended, Job, Retry
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import SLEEP, TIMEOUT, Step
+from tiflow.spec.steps import Step
 
 
 def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
@@ -54,7 +54,7 @@ def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
     last = steps.end
     has_raised = last and last.outcome and last.outcome.error
     kept = set(last.spec.needs) if last and has_raised and not last.spec.is_full else steps.steps
-    timeouts = {number for number, one in steps.steps.items() if (one.spec.kind, one.spec.name) == (SLEEP, TIMEOUT)}
+    timeouts = {number for number, one in steps.steps.items() if one.spec.is_timeout}
     others = (number for number, step in steps.steps.items() if number not in timeouts and step is not last)
     newest = max(others, default=0) if has_raised or last is None else math.inf
     for number, step in steps.steps.items():
@@ -90,6 +90,7 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
         draft.results[uid, number] = None
     draft.ended[uid, MASTER_GROUP, 0] = Ended()
     master = replace(groups[0], closed=False, held=False, awaits=0, need=None, succeeded=0, failed=0, revoked=0)
+    master = replace(master, crash=None)
     draft.groups[uid, MASTER_GROUP] = master
     if master.cursor:
         draft.retries[uid, MASTER_GROUP, 0] = Retry(0, attempt + 1, state.now_ms, stop=1)

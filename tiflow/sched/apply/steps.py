@@ -22,7 +22,7 @@ from tiflow.sched.state.step_table import RECORD_BYTES, size_of
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, decode_results
-from tiflow.spec.steps import ANY, SIGNAL, TIMED_OUT, Need, Outcome, Step, StepSpec
+from tiflow.spec.steps import ANY, SIGNAL, Need, Outcome, Step, StepSpec
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -62,12 +62,14 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
     elif command.child is not None:
         _begin_child(draft, job, first, replace(command.child, project=job.spec.project), command.spec_bytes)
     else:
-        _add(draft, uid, first, placement.attempt)
+        step = _add(draft, uid, first, placement.attempt)
         signals = draft.state.steps.of(uid).signals.values() if first.kind == SIGNAL else ()
-        if signal := next((one for one in signals if one.name == first.name and not one.is_taken), None):
-            _deliver(draft, uid, first.number, signal)
-        elif first.wait_ms == 0:
-            _time_out(draft, uid, first.number)
+        for arrival, signal in enumerate(signals, 1):
+            if signal.name == first.name and not signal.is_taken:
+                _deliver(draft, uid, step, signal, arrival)
+                break
+        if first.wait_ms == 0:
+            end_step(draft, uid, first.number, Outcome())
     if placement.failures or placement.lost_on:  # a job that makes progress may survive any number of faults
         draft.placements[placement.id] = replace(placement, failures=0, lost_on=())
 
@@ -237,25 +239,21 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
     signal = draft.signals[job.uid, command.token] = Signal(command.token, command.name, command.data)
     for step in steps.open_steps():
         if (step.spec.kind, step.spec.name) == (SIGNAL, command.name):
-            _deliver(draft, job.uid, step.spec.number, signal)
+            _deliver(draft, job.uid, step, signal, len(steps.signals) + 1)
             break
 
 
-def _deliver(draft: Draft, uid: int, number: int, signal: Signal) -> None:
+def _deliver(draft: Draft, uid: int, step: Step, signal: Signal, arrival: int) -> None:
     draft.signals[uid, signal.token] = replace(signal, data=b"", is_taken=True)
-    end_step(draft, uid, number, Outcome(signal.data))
+    draft.write_step(uid, replace(step, arrival=arrival))
+    end_step(draft, uid, step.spec.number, Outcome(signal.data))
 
 
 def end_timers(draft: Draft, command: EndTimers) -> None:
     for uid, number in command.steps:
         step = draft.step(uid, number)
         if step is not None and step.due_at_ms is not None and step.due_at_ms <= draft.state.wall_ms:
-            _time_out(draft, uid, number)
-
-
-def _time_out(draft: Draft, uid: int, number: int) -> None:
-    step = draft.step(uid, number)
-    end_step(draft, uid, number, Outcome(error=TIMED_OUT if step and step.spec.kind == SIGNAL else ""))
+            end_step(draft, uid, number, Outcome())
 
 
 # ---- what follows from other commands

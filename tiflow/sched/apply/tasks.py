@@ -19,7 +19,8 @@ from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placem
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
-from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, Millis, RetryPolicy
+from tiflow.spec.model import AMOUNT_MAX, MASTER_GROUP, NOT_STARTED, Command, GroupSpec, Millis, RetryPolicy
+from tiflow.spec.steps import Crash
 
 
 def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
@@ -429,6 +430,9 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
         again = lowest(bits, job.spec.retries_max - job.retries)
         draft.jobs[job.id] = replace(job, retries=job.retries + again.bit_count())
     error = event.error or f"exit code {event.exit_code}"
+    if event.step and group.name == MASTER_GROUP:
+        crash = Crash(event.step, error[: draft.state.limits.error_chars_max])
+        draft.groups[group.uid, group.name] = replace(group, crash=crash)
     if event.exit_code == NOT_STARTED:
         record_failed_start(draft, draft.state.executors[placement.executor], group, error)
     if again:

@@ -271,7 +271,9 @@ def _explain_step(state: State, group: Group) -> Explanation:
     if group.steps:
         number = next(filter(None, (steps.steps[one].needed for one in group.steps)), 0)
     elif group.awaits == ANY:
-        number, others = min(steps.open, default=0), len(steps.open) - 1
+        # the timers of earlier waits stay open until they are due
+        awaited = [one for one in steps.open if not steps.steps[one].spec.is_timeout]
+        number, others = max(awaited, default=0), len(awaited) - 1
     step = steps.steps.get(number)
     what, held, signal = "other steps", "for other steps", ""
     if step is not None:

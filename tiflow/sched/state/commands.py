@@ -162,6 +162,7 @@ class TaskEvent(Record, frozen=True):
     run_ms: Millis = 0  #: approximate run time of each task; 0: unknown
     cpu_us: int = 0  #: CPU time of all tasks together
     memory_bytes: int = 0  #: highest resident memory of a task
+    step: int = 0  #: the step that the process of a workflow was running when it died
 
 
 class TaskEvents(Record, frozen=True, tag=7):

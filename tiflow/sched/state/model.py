@@ -21,7 +21,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
-from tiflow.spec.steps import Need
+from tiflow.spec.steps import Crash, Need
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -206,6 +206,7 @@ class Group(Record, frozen=True):
     steps: tuple[int, ...] = ()
     awaits: int = 0  #: the step for which the job master of a durable job is held, or ANY
     need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
+    crash: Crash | None = None  #: the last step during which the job master of a workflow has died
 
     @property
     def waiting(self) -> int:

@@ -21,8 +21,8 @@ function What({ job, step: { kind, name, child, group, index, attempt } }) {
   return html`<span class="muted">${kind}</span> ${link ? html`<a href=${link}>${child || name}</a>` : name}`;
 }
 
-function Result({ kind, due_at_ms, error, preview, size_bytes }) {
-  if (due_at_ms) return html`${kind === "signal" ? "Times out" : "Ends"} <${Time} ms=${due_at_ms} />`;
+function Result({ name, due_at_ms, error, preview, size_bytes }) {
+  if (due_at_ms) return html`${name === "timeout" ? "Times out" : "Ends"} <${Time} ms=${due_at_ms} />`;
   if (error) return html`<code class="error">${error.slice(0, 300)}</code>`;
   return preview
     ? html`<code>${preview}</code>`
@@ -34,7 +34,7 @@ const took = (step) => (step.ended_at_ms > step.began_at_ms ? duration(step.ende
 
 function StepTable({ job, page }) {
   const state = (step) =>
-    html`<${State} of=${step.state}>${step.state === "timed-out" ? "Timed out" : undefined}<//>`;
+    html`<${State} of=${step.state}><//>`;
   const columns = [
     ["No.", "w1 number muted wide", (step) => step.number],
     ["Step", "wrap", (step) => html`<${What} job=${job} step=${step} />`],

@@ -1,0 +1,58 @@
+"""`tiflow.current`, which describes the running attempt."""
+
+import os
+from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
+from types import CoroutineType
+from typing import Any
+
+from tiflow.python import running
+from tiflow.python.running import CurrentAttempt
+from tiflow.spec.keys import derive_key
+
+#: during a plain call of a task outside the cluster: its description, once the task has asked for it
+_local_call: ContextVar[list[CurrentAttempt] | None] = ContextVar("local_call", default=None)
+
+
+def current() -> CurrentAttempt:
+    """Describe the attempt in which this code runs, also in threads and asyncio tasks that the attempt has started.
+
+    A plain call of a task inside another task is a part of the outer attempt. Outside the cluster, each call of a
+    task is a first attempt with a new key.
+    """
+    if running.current is not None:
+        return running.current
+    env = os.environ
+    if "TIFLOW_JOB_KEY" in env:
+        task = env.get("TIFLOW_ITEM_KEY") or int(env["TIFLOW_INDEX"])
+        key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
+        return CurrentAttempt(env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]))
+    new = CurrentAttempt("", 1, os.urandom(16).hex())
+    call = _local_call.get()
+    if call is None:
+        return new
+    if not call:
+        call.append(new)
+    return call[0]
+
+
+def call_locally(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call a function in this process, so that `current` returns one key during the whole call."""
+    if _local_call.get() is not None:
+        return function(*args, **kwargs)
+    reset = _local_call.set([])
+    try:
+        value = function(*args, **kwargs)
+    finally:
+        _local_call.reset(reset)
+    if type(value) is CoroutineType and "TIFLOW_JOB_KEY" not in os.environ:
+        return _await_locally(value)
+    return value
+
+
+async def _await_locally(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    _local_call.set([])
+    try:
+        return await coroutine
+    finally:
+        _local_call.set(None)  # not `reset`: an abandoned coroutine is closed in another context
