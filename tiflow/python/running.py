@@ -65,7 +65,6 @@ class CurrentAttempt(NamedTuple):
 current: CurrentAttempt | None = None  #: while a workflow or a step runs; other tasks have environment variables
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: that of the current task
-failures = 0  #: in a worker process: the earlier attempts of the current task that have failed
 #: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
@@ -84,7 +83,7 @@ def in_new_context(function: Callable[..., Any], /, *args: Any) -> Any:
     return _context.copy().run(function, *args)
 
 
-def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a function and return its value. An `async def` function runs in the event loop of the process.
 
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks

@@ -8,9 +8,10 @@ from typing import Any, Never
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.client.calls.call_options import pool_options, retry_on_of
+from tiflow.client.calls.call_options import pool_options
 from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
-from tiflow.python import calls, running
+from tiflow.python import running
+from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt, Process
 from tiflow.replay import data, specs
@@ -18,7 +19,7 @@ from tiflow.replay.data import Arguments, Store
 from tiflow.replay.futures import StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
-from tiflow.spec.failures import TryAgain, describe
+from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import GroupSpec, Limits, Millis
 from tiflow.spec.steps import (
@@ -70,26 +71,29 @@ class Replay:
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
             options = function.explicit_options
-            self._call_here(spec, callable_of(function), pool_options(options), retry_on_of(options), (args, kwargs))
+            self._call_here(spec, callable_of(function), pool_options(options), (args, kwargs))
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
 
-    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], retry_on: Any, both: Any) -> None:
+    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], both: Any) -> None:
         if (dumped := self._dump(spec, both)) is None:
             return
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self._waiter.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
+        retry = options.get("retry")
+        if retry is not None and (retry.attempts is None or not retry.allows_retry(1)):
+            retry = None
         crash = self.ledger.crash
         if crash is not None and crash.step == spec.number:  # its first attempt has killed the previous process
-            if not retry_on:
+            if retry is None:
                 self.ledger.send(begin=(spec,), outcome=Outcome.of_error(crash.error))
                 return
         else:
             began_s = time.monotonic()
             self._process.mark_step(spec.number)
             try:
-                outcome = self._perform(function, spec.number, spec.path, 1, pickled, inputs, retry_on)
+                outcome = self._perform(function, spec.number, spec.path, 1, pickled, inputs, retry)
                 if outcome is not None:
                     run_ms = _milliseconds(time.monotonic() - began_s)
                     self.ledger.send(begin=(spec,), outcome=outcome, run_ms=run_ms)
@@ -97,7 +101,7 @@ class Replay:
             finally:
                 self._process.mark_step(0)
         if (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
-            self._add(unsent, spec, pickled, len(spec.needs), retry_on)
+            self._add(unsent, spec, pickled, len(spec.needs))
             unsent.items[-1].has_failed = True
             self.flush(has_failed=True)
 
@@ -109,7 +113,7 @@ class Replay:
                 outcome: Outcome | None = running.in_new_context(perform, *step, self._attempt, self._store)
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False
-        except TryAgain:
+        except CallFailed:
             outcome = None
         except TaskStopped as error:
             self._process.leave("" if self._process.stopped else describe(error))
@@ -124,11 +128,7 @@ class Replay:
         return [self._submit(function, *call) for call in calls]
 
     def _submit(self, task: Function, args: Any, kwargs: Any) -> StepFuture:
-        function, options, retry_on = (
-            callable_of(task),
-            pool_options(task.explicit_options),
-            retry_on_of(task.explicit_options),
-        )
+        function, options = callable_of(task), pool_options(task.explicit_options)
         spec = self._next(CALL, task, args, kwargs)
         before: tuple[int, ...] = ()
         if most := options.get("max_workers"):
@@ -139,7 +139,7 @@ class Replay:
             self._inputs[spec.number] = known.spec.needs[: -len(before) or None]
         elif (dumped := self._dump(spec, (args, kwargs))) and (unsent := self._unsent_for(spec, function, options)):
             self._inputs[spec.number] = dumped[1]
-            self._add(unsent, replace(spec, needs=dumped[1] + before), dumped[0], len(dumped[1]), retry_on)
+            self._add(unsent, replace(spec, needs=dumped[1] + before), dumped[0], len(dumped[1]))
             is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
             if is_large or self._unsent_steps == BEGIN_MAX:
                 self.flush()
@@ -167,7 +167,7 @@ class Replay:
             if (key := (work, repr(options))) not in self._unsent:
                 self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, work, options), spec.name)
                 if len(self._unsent) > 1:  # or else a large function would be sent again with each call
-                    self._unsent_bytes += len(work.pickled)
+                    self._unsent_bytes += sum(map(len, work.functions))
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return None
@@ -175,15 +175,13 @@ class Replay:
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
         """Record that a step cannot begin. A replay does not try it again, so it must be its outcome."""
-        self.ledger.send(begin=(spec,), outcome=self._store.outcome(calls.failure(error, self._attempt.mask)))
+        self.ledger.send(begin=(spec,), outcome=self._store.failure(Raised.capture(error, self._attempt.mask)))
 
-    def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int, retry_on: Any) -> None:
-        kept, retried = self._store.keep(pickled), calls.dumps(retry_on) if retry_on else b""
+    def _add(self, unsent: _Unsent, spec: StepSpec, pickled: bytes, inputs: int) -> None:
+        kept = self._store.keep(pickled)
         unsent.begin.append(spec)
-        unsent.items.append(
-            Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs, retry_on=retried)
-        )
-        self._unsent_bytes += len(kept) + len(retried) + len(spec.name) + 200
+        unsent.items.append(Arguments(pickled=kept, step=spec.number, path=spec.path, inputs=inputs))
+        self._unsent_bytes += len(kept) + len(spec.name) + 200
         self._unsent_needs += len(spec.needs)
         self._unsent_steps += 1
 

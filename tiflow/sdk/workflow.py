@@ -101,7 +101,7 @@ class Workflow(Function, Generic[P, T]):
         runner = replay_runner()
         if runner is None:
             raise FailedPrecondition(
-                f"only a workflow on the cluster can submit the workflow {self.__name__}; write {self.__name__}.start()"
+                f"only a workflow on the cluster can submit {self.__name__}; write {self.__name__}.start()"
             )
         future: Future[T] = runner.submit(self, [(args, kwargs)])[0]
         return future
@@ -156,13 +156,13 @@ def workflow(function: Callable[..., Any] | None = None, /, **options: Unpack[Du
         raise TypeError(f"tiflow.workflow needs a function, got {function!r:.80}; options have names, as in cron=...")
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
         raise TypeError(
-            f"{function.__name__}: a workflow cannot have `async` or `yield`, because its steps must have a fixed order; "
+            f"{function.__name__}: a workflow cannot have `async` or `yield`, because its steps need a fixed order; "
             "its tasks can be async, and `submit` runs them in parallel"
         )
 
     if _defines_class(inspect.unwrap(function).__code__):
         raise TypeError(
-            f"{function.__name__}: a workflow cannot define a class, because each replay would make another one, which "
+            f"{function.__name__}: a workflow cannot define a class, because each replay makes another one, which "
             "recorded values do not have; move it to the top of the module"
         )
     return Workflow(function, options)

@@ -167,7 +167,7 @@ class Model:
         if spec.wait_ms and not outcome.data:
             self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
         if spec.kind == CALL and not outcome.error:
-            value = calls.value_of(self._blobs.get(outcome.data, outcome.data))
+            value = calls.decode(self._blobs.get(outcome.data, outcome.data))
             self.require(value[:4] == known.effects.get((spec.number, step.attempt)), "a wrong outcome", step)
             self.require(step.attempt == known.attempts[spec.number], "an outcome of an old attempt", step)
             inputs = [known.ended.get(number) for number in spec.needs]

@@ -54,10 +54,11 @@ def spec_of(client: Client, job: Any, item: Arguments, upload: Upload, *, is_dep
         work, _, attachments = submission.python_work(callable_of(job), (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
     modules = b"" if has_files else program.packed_modules(work.path)
-    version = hashlib.sha256(modules + classes.without_ids(work.pickled))
-    whole, stored = program.stored(code.encode(work.function, work.pickled, work.main, modules), upload)
+    pickled = b"".join(work.functions)
+    version = hashlib.sha256(modules + classes.without_ids(pickled))
+    whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
     attachments += stored
-    work = replace(work, pickled=b"", main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+    work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     work = replace(work, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
     if has_files:  # now, because the version is derived from them
@@ -78,7 +79,7 @@ def spec_of(client: Client, job: Any, item: Arguments, upload: Upload, *, is_dep
 
 def _recent_main(work: Python) -> bytes:
     """Pickling all definitions of a script takes longer than a short job. `work` has those that it names."""
-    return _dump_main(work.pickled, int(time.monotonic()))
+    return _dump_main(work.functions, int(time.monotonic()))
 
 
 @lru_cache(maxsize=16)

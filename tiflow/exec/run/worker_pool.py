@@ -23,7 +23,7 @@ from tiflow.exec.linux import capacity
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.run.worker_process import WorkerProcess
-from tiflow.spec.model import Call, Python
+from tiflow.spec.model import Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
 IDLE_PER_SLOT = 2  #: idle processes per slot, so that several programs can alternate in a slot
@@ -220,7 +220,7 @@ class WorkerPool:
 def _key(assignment: Assignment) -> object:
     """Return the program, and all settings that a process applies only once. Equal keys can share a process."""
     spec, work = assignment.spec, assignment.spec.work
-    assert type(work) is Python or type(work) is Call
+    assert type(work) is Python
     files = None
     if spec.files is not None:
         shared_packs = [pack for pack in assignment.packs if not pack.stop]
