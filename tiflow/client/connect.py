@@ -8,12 +8,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
+from tiflow.base.arguments import check_type
 from tiflow.base.values import parse_address
 from tiflow.client.client import Client
 from tiflow.client.connection import current_connection, oldest_connection
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.local_cluster import LocalCluster
-from tiflow.client.options import check_type
 from tiflow.client.shipping.refs import Handle
 from tiflow.client.submission import check_imported
 from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose

@@ -8,7 +8,6 @@ from typing import Any, Never
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.client.calls.call_options import pool_options
 from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
 from tiflow.python import running
 from tiflow.python.raised import CallFailed, Raised
@@ -22,6 +21,7 @@ from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import GroupSpec, Limits, Millis
+from tiflow.spec.options import STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     BEGIN_MAX,
     CALL,
@@ -38,7 +38,7 @@ from tiflow.spec.steps import (
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
-_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "keep_warm"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "keep_warm"})
 
 
 class _Unsent(Struct):
@@ -71,7 +71,7 @@ class Replay:
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
             options = function.explicit_options
-            self._call_here(spec, callable_of(function), pool_options(options), (args, kwargs))
+            self._call_here(spec, callable_of(function), check_options(options, STEP), (args, kwargs))
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
 
@@ -81,9 +81,7 @@ class Replay:
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self._waiter.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
-        retry = options.get("retry")
-        if retry is not None and (retry.attempts is None or not retry.allows_retry(1)):
-            retry = None
+        retry = retry_policy(options) if options.get("retries") else None
         crash = self.ledger.crash
         if crash is not None and crash.step == spec.number:  # its first attempt has killed the previous process
             if retry is None:
@@ -128,10 +126,10 @@ class Replay:
         return [self._submit(function, *call) for call in calls]
 
     def _submit(self, task: Function, args: Any, kwargs: Any) -> StepFuture:
-        function, options = callable_of(task), pool_options(task.explicit_options)
+        function, options = callable_of(task), check_options(task.explicit_options, STEP)
         spec = self._next(CALL, task, args, kwargs)
         before: tuple[int, ...] = ()
-        if most := options.get("max_workers"):
+        if most := options.get("concurrency"):
             earlier = self._limited.setdefault((function, repr(options)), [])
             before = (earlier[-most],) if len(earlier) >= most else ()
             earlier.append(spec.number)

@@ -8,13 +8,15 @@ from typing import Any, TypeGuard
 
 from msgspec.structs import replace
 
-from tiflow.client.options import JobOptions, PoolOptions, checked, group_spec, job_spec
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, pickler
 from tiflow.python.runner import Function, callable_of
+from tiflow.python.specs import group_spec
 from tiflow.replay.data import Arguments
 from tiflow.spec.items import items_encode
+from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
+from tiflow.spec.options import SCHEDULE_KINDS, STEP, WORKFLOW, check_options
 
 NAME_CHARS_MAX = 60
 
@@ -37,8 +39,8 @@ def work_of(master: GroupSpec, function: Callable[..., Any]) -> Python:
 
 
 def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
-    """Return a group without tasks. `options`: `PoolOptions`. Raises InvalidArgument."""
-    return _group(master, replace(work, code=b""), checked(options, PoolOptions))  # the leader adds the code
+    """Return a group without tasks. `options`: `Options`. Raises InvalidArgument."""
+    return _group(master, replace(work, code=b""), check_options(options, STEP))  # the leader adds the code
 
 
 def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
@@ -48,10 +50,10 @@ def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> Group
     )
 
 
-def child(master: GroupSpec, workflow: Any, item: Arguments, id: str = "") -> JobSpec:
+def child(master: GroupSpec, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
-    given = with_jobs(workflow._job_options(), lambda follow_up: child(master, follow_up, Arguments()))
+    given = with_jobs(workflow, lambda follow_up: child(master, follow_up, Arguments()))
     if id:
         given.setdefault("id", id)
     given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
@@ -64,10 +66,11 @@ def is_workflow(value: object) -> TypeGuard[Function]:
     return isinstance(value, Function) and value.is_workflow
 
 
-def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
-    """Check `JobOptions`, and replace the functions in `on_failure` and `on_success` by their specs."""
+def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
+    """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
+    options = {name: value for name, value in workflow.explicit_options.items() if name not in SCHEDULE_KINDS}
     jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
-    return checked({**options, **{key: spec_of(job) for key, job in jobs.items()}}, JobOptions)
+    return check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
 
 
 def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
@@ -77,7 +80,7 @@ def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> Group
         raise InvalidArgument(f"working_dir of {work.function}: steps get the files of their job; give it to that")
     if packages is not None and packages.file:
         if os.path.basename(packages.file) != os.path.basename(master.packages.file if master.packages else ""):
-            raise InvalidArgument(f"env of {work.function}: give this file to the job, or list the packages")
+            raise InvalidArgument(f"packages of {work.function}: give this file to the job, or list the packages")
         packages = master.packages
     roles = ("value", "pack", "file", *["packages"] * (packages == master.packages))
     return replace(

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
-from tiflow.client.calls.call_options import pool_options
 from tiflow.errors import FailedPrecondition
 from tiflow.python.runner import Arguments, Function, callable_of
+from tiflow.spec.options import SUBMIT, check_options
 
 
 class ClusterRunner:
@@ -20,7 +20,7 @@ class ClusterRunner:
         return function.run_here(*args, **kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        sent, options = callable_of(function), pool_options(function.explicit_options)
+        sent, options = callable_of(function), check_options(function.explicit_options, SUBMIT)
         if isinstance(calls, Sequence):
             return self._send(sent, options, calls)
         futures = []

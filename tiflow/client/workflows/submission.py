@@ -11,22 +11,23 @@ from msgspec.structs import replace
 from tiflow.client import submission
 from tiflow.client.client import Client
 from tiflow.client.handle import JobHandle
-from tiflow.client.options import group_spec, in_project, job_spec
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, pickler, running, versions
 from tiflow.python.reducers import without_script_directory
-from tiflow.python.runner import callable_of
+from tiflow.python.runner import Function, callable_of
+from tiflow.python.specs import group_spec
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments, job_arguments
 from tiflow.spec.failures import describe
+from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
 
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
 
-def submit(client: Client, job: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
+def submit(client: Client, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
     upload = client._upload_for(job.explicit_options)
     spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
     if not client._has_same_python:  # otherwise it would wait forever
@@ -44,11 +45,11 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
 
 
-def spec_of(client: Client, job: Any, item: Arguments, upload: Upload, *, is_deployed: bool = False) -> JobSpec:
+def spec_of(client: Client, job: Function, item: Arguments, upload: Upload, *, is_deployed: bool = False) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = specs.with_jobs(
-        job._job_options(), lambda follow_up: spec_of(client, follow_up, Arguments(), upload, is_deployed=is_deployed)
+        job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload, is_deployed=is_deployed)
     )
     with without_script_directory():
         work, _, attachments = submission.python_work(callable_of(job), (), None, upload, _recent_main)
