@@ -36,6 +36,11 @@ __all__ = [
     "AuditCheck",
     "AuditLine",
     "BrokenPool",
+<<<<<<< HEAD
+    "CallOptions",
+    "Canceled",
+=======
+>>>>>>> main
     "Client",
     "ClusterEvent",
     "ClusterInfo",
@@ -55,6 +60,7 @@ __all__ = [
     "HoldInfo",
     "Internal",
     "InvalidArgument",
+    "Job",
     "JobChange",
     "JobErrors",
     "JobEvent",

@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from typing import Any, Self, Unpack
 
 from tiflow.aio.pool import Pool, T
+
 from tiflow.client.admin.audit import AuditLines
 from tiflow.client.files import FileList, TaskFile
 from tiflow.client.job_list import JobList

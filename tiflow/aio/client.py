@@ -8,9 +8,10 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, ClassVar, Self
 
-from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
+
+from tiflow.aio import cancel
 from tiflow.base.arguments import check_type
 from tiflow.client import checkpoints, client, handle, schedules
 from tiflow.client.admin import audit, projects, secrets, tokens

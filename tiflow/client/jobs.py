@@ -52,7 +52,6 @@ from tiflow.views.steps import JobSteps, job_steps
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
-    from tiflow.client.shipping.uploads import Upload
     from tiflow.python import calls, hints
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need them
@@ -224,7 +223,7 @@ class JobMethods(ClusterMethods, Connection):
             NotFound: The job or the member does not exist.
             FailedPrecondition: The job has no job master, has finished, or is being canceled.
         """
-        return self._masters.call(api.RestartJob(id=id, token=ids.new_uid(self._rng), member=member))
+        return self._masters.call(api.RetryJob(id, ids.new_uid(self._rng), member))
 
     def update(self, id: str, new: JobSpec | Mapping[str, Any]) -> JobChange:
         """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes.
@@ -253,11 +252,6 @@ class JobMethods(ClusterMethods, Connection):
         spec = in_project(replace(new, id=id), "", self._masters.project)
         with shipping.shipped(spec, self._new_upload(spec.project)) as spec:
             return self._masters.call(api.UpdateJob(spec))
-
-    def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
-        from tiflow.client.shipping.uploads import Upload
-
-        return Upload(self._blobs, project, dry_run=dry_run)
 
     def delete(self, id: str, *, uid: int = 0) -> None:
         """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended.
@@ -470,7 +464,7 @@ class JobMethods(ClusterMethods, Connection):
             since_ms=round(since_s * 1_000),
             timestamps=timestamps,
         )
-        return read_logs(self, self._executors, id, request)
+        return read_logs(self._masters, self._executors, id, request)
 
     def files(self, id: str) -> FileList:
         """List the files that were kept for a job, as selected by its `outputs`. Raises NotFound.
@@ -482,10 +476,7 @@ class JobMethods(ClusterMethods, Connection):
 
     def read_file(self, file: TaskFile) -> Iterator[bytes]:
         """Yield the content of a file from `files`, in parts. Raises NotFound or Unavailable."""
-        request = pb.FetchRequest(
-            job_uid=file.job_uid, group=file.group, index=file.index, attempt=file.attempt, file=file.name
-        )
-        return self._executors.read(file.address, request)
+        return file.read()
 
     def ask(self, id: str, path: str, *, post: object = None) -> MemberReply:
         """Send a GET or POST request to a member of a long-running job, and return its answer.

@@ -7,11 +7,13 @@ from tiflow.client.connect import connect as connect
 from tiflow.client.connect import put as put
 from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
+from tiflow.client.job import Job as Job
 from tiflow.client.job_list import JobList as JobList
 from tiflow.client.logs import LogChunk as LogChunk
 from tiflow.client.results import Result as Result
 from tiflow.client.shipping.refs import Handle as Handle
 from tiflow.errors import AlreadyExists as AlreadyExists
+from tiflow.errors import Canceled as Canceled
 from tiflow.errors import FailedPrecondition as FailedPrecondition
 from tiflow.errors import Internal as Internal
 from tiflow.errors import InvalidArgument as InvalidArgument
