@@ -1,1 +1,13 @@
-"""Runs workflows in worker processes, by replaying their recorded steps."""
+"""Runs workflows and their steps in worker processes. Decision 46 has the reasons.
+
+After each crash or long wait, the function of a workflow runs again from its top. The cluster has recorded the
+outcome of each step, so the steps that have ended return at once.
+
+    entry      what a worker process calls, both for the function of a workflow and for a step in a task of its own
+    replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
+    futures    the futures of steps and signals, and waits that give the same answer in each replay
+    ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
+    perform    one attempt of a step
+    data       arguments and outcomes as bytes, and the digests by which a replay compares arguments
+    specs      the groups of steps and the jobs of children, which inherit the code and settings of the workflow
+"""

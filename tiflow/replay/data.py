@@ -38,7 +38,7 @@ _inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns tho
 
 
 class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """The item of a task of a durable job. Other languages can write the first two fields."""
+    """The item of a task of a workflow. Other languages can write the first two fields."""
 
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
@@ -83,7 +83,7 @@ def dump(value: object) -> tuple[bytes, tuple[int, ...]]:
         data = pickler.dumps(value)
     except packing.NeedsPackage:
         raise TypeError(
-            "a durable job cannot use handles, or futures from outside, because they end with their client; pass the "
+            "a workflow cannot use handles, or futures from outside, because they end with their client; pass the "
             "value, or return it from a step"
         ) from None
     finally:

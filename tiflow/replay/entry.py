@@ -1,4 +1,4 @@
-"""What a worker process calls for a task of a durable job."""
+"""What a worker process calls for a task of a workflow."""
 
 import inspect
 import json

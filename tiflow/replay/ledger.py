@@ -32,7 +32,7 @@ from tiflow.spec.steps import (
 
 LINGER_MS_MIN = 50
 _RULE = (
-    "a durable job must take the same steps each time; move clocks, random numbers, files and the network into tasks"
+    "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks"
 )
 
 _has_replayed = False

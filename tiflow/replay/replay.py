@@ -1,4 +1,4 @@
-"""Runs the function of a durable job from its top. Steps that were recorded return their outcomes at once."""
+"""Runs the function of a workflow from its top. Steps that were recorded return their outcomes at once."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

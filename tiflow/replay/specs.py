@@ -1,4 +1,4 @@
-"""The specs of the tasks and jobs that a durable job starts. They get its code, files, packages and secrets."""
+"""The specs of the tasks and jobs that a workflow starts. They get its code, files, packages and secrets."""
 
 import os
 import re

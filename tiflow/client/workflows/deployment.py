@@ -1,4 +1,4 @@
-"""Deploys a durable job as a schedule that has its code, and starts it by the name of that schedule."""
+"""Deploys a workflow as a schedule that has its code, and starts it by the name of that schedule."""
 
 import inspect
 import sys
