@@ -22,6 +22,7 @@ from tiflow.client.job_list import JobList, find_jobs, several
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.schedules import Schedules
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
+from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.specs import group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -465,6 +466,7 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             FailedPrecondition: No executor runs the same minor version of Python.
         """
+        refuse_in_workflow()
         return self._calls.executor(**options)
 
     def _new_pool(self, **options: Any) -> "PoolExecutor":

@@ -70,6 +70,7 @@ def connect(
         InvalidArgument: An address or the context is invalid, or the certificates do not match.
         FailedPrecondition: The local cluster did not start.
     """
+    refuse_in_workflow()
     check_type("local", local, bool | None)
     credentials = {"token": token, "ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
     named: dict[str, Any] = {key: value for key, value in credentials.items() if value != ""}

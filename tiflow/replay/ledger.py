@@ -31,9 +31,7 @@ from tiflow.spec.steps import (
 )
 
 LINGER_MS_MIN = 50
-_RULE = (
-    "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks"
-)
+_RULE = "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks"
 
 _has_replayed = False
 _encode = msgpack.Encoder().encode

@@ -27,6 +27,7 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
@@ -150,6 +151,7 @@ class MasterChannel:
             Unavailable: No master could process the request.
             OutcomeUnknown: A write may or may not have taken effect.
         """
+        refuse_in_workflow()
         kind, data, write = type(request), api.encode_request(request), not request.reads
         attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:
