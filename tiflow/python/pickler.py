@@ -123,6 +123,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced or NotImplemented
 
     def _reduce_input(self, obj: object) -> Any:
+        if getattr(type(obj), "is_step", False):
+            return obj.__reduce__()
         if self._writer is None:
             raise packing.NeedsPackage(
                 f"a {type(obj).__name__} can only be an argument of a task, not a result; return its value instead"

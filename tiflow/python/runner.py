@@ -9,11 +9,15 @@ import pkgutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from datetime import timedelta
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
 
+from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import WAIT_MS_MAX
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -225,6 +229,15 @@ def replay_runner() -> Runner | None:
 
 
 ONLY_OWN_THREAD = "only the thread of a workflow can take steps; use `submit` to run them in parallel"
+
+
+def wait_ms(duration: Any, key: str) -> Millis:
+    """Convert the duration of a wait. A negative number counts as zero. Raises InvalidArgument."""
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    if type(duration) in (int, float):
+        duration = max(duration, 0)
+    return duration_ms(duration, key, 0, WAIT_MS_MAX)
 
 
 def refuse_in_workflow() -> None:

@@ -56,6 +56,7 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
 class Input:
     """The base class of the futures of steps. In arguments, their values take their place."""
 
+    is_step = True  #: tells the pickler to use `__reduce__`, although this is a future
     number: int
 
     def step_number(self) -> int:

@@ -8,11 +8,12 @@ from weakref import WeakSet
 
 from tiflow.errors import FailedPrecondition
 from tiflow.python.future import Future
+from tiflow.python.runner import wait_ms
 from tiflow.replay.data import Input, Store
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import ANY, SIGNAL, SLEEP, TIMEOUT, wait_ms
+from tiflow.spec.steps import ANY, SIGNAL, SLEEP, TIMEOUT
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 

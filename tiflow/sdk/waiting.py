@@ -8,8 +8,7 @@ from contextlib import closing, suppress
 from typing import Any, TypeVar, overload
 
 from tiflow.client.display.progress_bar import ProgressBar, hidden
-from tiflow.python.runner import replay_runner
-from tiflow.spec.steps import wait_ms
+from tiflow.python.runner import replay_runner, wait_ms
 
 T = TypeVar("T")
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, over
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
-from tiflow.python.runner import Function, replay_runner
+from tiflow.python.runner import Function, replay_runner, wait_ms
 from tiflow.spec.options import DEPLOY, Options, check_options
-from tiflow.spec.steps import NAME_CHARS_MAX, wait_ms
+from tiflow.spec.steps import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle

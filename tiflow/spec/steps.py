@@ -4,12 +4,10 @@ A step is something that the function of a job does once: a call of a task, anot
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
-from datetime import timedelta
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
-from tiflow.base.values import duration_ms
 from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
@@ -35,15 +33,6 @@ Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
 Amount: TypeAlias = Annotated[int, Meta(ge=-(1 << 50), le=1 << 50)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
-
-
-def wait_ms(duration: Any, key: str) -> Millis:
-    """Convert the duration of a wait. A negative number counts as zero. Raises InvalidArgument."""
-    if isinstance(duration, timedelta):
-        duration = duration.total_seconds()
-    if type(duration) in (int, float):
-        duration = max(duration, 0)
-    return duration_ms(duration, key, 0, WAIT_MS_MAX)
 
 
 class StepSpec(Record, frozen=True):
