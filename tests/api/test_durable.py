@@ -236,7 +236,7 @@ def test_large_values_copies_async_tasks_and_limits():
         await asyncio.sleep(0)
         return 2 * x
 
-    @tiflow.task(max_workers=1)
+    @tiflow.task(concurrency=1)
     def span():
         return time.time(), time.sleep(0.02) or time.time()
 

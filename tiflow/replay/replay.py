@@ -59,7 +59,7 @@ class Replay:
         self._waiter = Waiter(self.ledger, store, self.flush)
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
-        self._limited: dict[object, list[int]] = {}  #: the calls with `max_workers`, by function and options
+        self._limited: dict[object, list[int]] = {}  #: the calls with `concurrency`, by function and options
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
     # ---- calls of tasks

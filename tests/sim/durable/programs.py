@@ -33,7 +33,7 @@ _WEIGHTS = {
     "attempt": 3,
     "fail": 0.3,
 }
-_OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"max_workers": 2}, {"timeout": 600})
+_OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"concurrency": 2}, {"timeout": 600})
 _SIZES = (0,) * 12 + (300, 300, 70_000)  #: a result of a task, an outcome in the log, a blob
 
 
