@@ -9,10 +9,15 @@ import pkgutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from datetime import timedelta
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
 
-from tiflow.errors import InvalidArgument
+from tiflow.base.values import duration_ms
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import WAIT_MS_MAX
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -33,6 +38,7 @@ class Function:
     """
 
     __slots__ = ("__dict__", "__weakref__", "_wrapped", "explicit_options")
+    is_workflow = False
     __name__: str
     __qualname__: str
 
@@ -211,3 +217,33 @@ class Runner(Protocol):
 
 #: the replay, while the function of a workflow runs and none of its steps does
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
+
+
+def replay_runner() -> Runner | None:
+    """Return the replay if the caller is the function of a workflow. Raises RuntimeError in a thread that the
+    function has started, whose calls would not be recorded."""
+    runner = workflow_runner.get()
+    if runner is None and running.current is not None and not running.current.step:
+        raise RuntimeError(ONLY_OWN_THREAD)
+    return runner
+
+
+ONLY_OWN_THREAD = "only the thread of a workflow can take steps; use `submit` to run them in parallel"
+
+
+def wait_ms(duration: Any, key: str) -> Millis:
+    """Convert the duration of a wait. A negative number counts as zero. Raises InvalidArgument."""
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    if type(duration) in (int, float):
+        duration = max(duration, 0)
+    return duration_ms(duration, key, 0, WAIT_MS_MAX)
+
+
+def refuse_in_workflow() -> None:
+    """Raise FailedPrecondition if the function of a workflow uses a client."""
+    if workflow_runner.get() is not None:
+        raise FailedPrecondition(
+            "a workflow cannot use a client, a job or an executor, because each replay would repeat the request; "
+            "use `submit`, or move this code into a task"
+        )

@@ -19,7 +19,6 @@ END: Final = "end"  #: the outcome of the function, unless the result of its tas
 
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
-TIMED_OUT: Final = "timed out"  #: the error of a wait for a signal that has not come
 # The next five are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
@@ -46,7 +45,7 @@ class StepSpec(Record, frozen=True):
     line: Name = ""  #: FILE:LINE of the function that has begun it
     #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
-    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep; the timeout of a signal
+    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
 
     @property
@@ -54,6 +53,10 @@ class StepSpec(Record, frozen=True):
         """What its key depends on. After a restore, the function may wait more or less often before it comes to this
         step, or take another branch, so `number` would be wrong."""
         return f"{self.kind}/{self.name}/{self.ordinal}"
+
+    @property
+    def is_timeout(self) -> bool:
+        return (self.kind, self.name) == (SLEEP, TIMEOUT)
 
     @property
     def is_full(self) -> bool:
@@ -88,6 +91,7 @@ class Step(Record, frozen=True):
     met: int = 0  #: position of the first of `spec.needs` that had not ended when they were last checked
     child_uid: int = 0
     child_id: str = ""
+    arrival: int = 0  #: of a signal that has arrived: its position among all signals to the job, from 1
 
     @property
     def due_at_ms(self) -> Millis | None:
@@ -107,6 +111,13 @@ class Need(Record, frozen=True):
     data_bytes: Amount = 0
     jobs: Amount = 0
     tasks: Amount = 0
+
+
+class Crash(Record, frozen=True):
+    """The process of a workflow has died while it ran a step, so the attempt counts against that step."""
+
+    step: int
+    error: str
 
 
 class StepRequest(Record, frozen=True):
@@ -141,6 +152,7 @@ class StepReply(Record, frozen=True):
     is_full: bool = False  #: whether it was rejected for a limit, so that it may succeed after steps have ended
     need: Need | None = None  #: what its project has no room for, if that limit is a quota
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
+    crash: Crash | None = None  #: for the job master, until the step is recorded
 
 
 class StepPage(Record, frozen=True):
