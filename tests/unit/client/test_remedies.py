@@ -5,13 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from tiflow.client import options
 from tiflow.client.calls.pool_output import ShownOutput
 from tiflow.client.display import progress
 from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.package_files import read_package_files
 from tiflow.errors import InvalidArgument
 from tiflow.exec.prepare.envs.build import _reason
+from tiflow.python.specs import group_spec
 from tiflow.spec.model import Command
 from tiflow.spec.packages import parse_packages
 
@@ -60,7 +60,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.csv").touch()
 
-    group = options.group_spec("g", Command(("ls",)), {"working_dir": "~/p", "env": "~/r.txt", "inputs": ["~/*.csv"]})
+    group = group_spec("g", Command(("ls",)), {"working_dir": "~/p", "packages": "~/r.txt", "inputs": ["~/*.csv"]})
 
     assert (group.files.working_dir, group.packages.file) == (f"{tmp_path}/p", f"{tmp_path}/r.txt")
     assert [one.name for one in inputs.shared_inputs(group.files, "")] == ["a.csv"]

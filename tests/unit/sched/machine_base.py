@@ -12,7 +12,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.unit.sched.simple_model import ReferenceModel
-from tests.unit.sched.support import START_MS
+from tests.unit.sched.support import START_MS, THREE_ATTEMPTS
 from tiflow.errors import Internal, Rejected
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
@@ -28,7 +28,6 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Placement, job_state, progress
 from tiflow.spec.model import (
-    DEFAULT_RETRY,
     After,
     Command,
     Framework,
@@ -112,7 +111,7 @@ projects = st.sampled_from(["default", "default", "default", "p"])
 
 
 def workers(name: str, count: int, **fields: Any) -> GroupSpec:
-    fields["retry"] = of_member(fields.get("retry", DEFAULT_RETRY))
+    fields["retry"] = of_member(fields.get("retry", THREE_ATTEMPTS))
     return GroupSpec(name, Framework("copy", "worker"), count, (msgpack.encode([b""] * count),), **fields)
 
 

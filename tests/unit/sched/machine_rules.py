@@ -24,6 +24,7 @@ from tests.unit.sched.machine_base import (
     workers,
     zones,
 )
+from tests.unit.sched.support import THREE_ATTEMPTS
 from tiflow.errors import NotFound
 from tiflow.sched.apply.admission import LIMITS
 from tiflow.sched.apply.jobs import new_groups
@@ -66,7 +67,7 @@ from tiflow.sched.state.commands import (
     UpdateJob,
 )
 from tiflow.sched.state.model import JOB_TERMINAL, Job, JobState, Placement, Schedule
-from tiflow.spec.model import DEFAULT_RETRY, Command, Framework, GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, RetryPolicy
 
 
 class Rules(Base):
@@ -83,7 +84,7 @@ class Rules(Base):
         self.register(NAMES[0], 1, {"gpu": 1, "cpu": 1_000}, {"zone": "a"})
         self.register(NAMES[1], 3, {"gpu": 2}, {})
         if framework:
-            self.submit_framework("a", replace(DEFAULT_RETRY, backoff_s=0.007), {}, "default", placed=True)
+            self.submit_framework("a", replace(THREE_ATTEMPTS, backoff_s=0.007), {}, "default", placed=True)
             (master,) = self.masters
             self.apply(StartWorkers(master.uid, 1, workers("w", 2)))
         self.submit("b" if framework else "a", specs, 50, limits)
@@ -212,7 +213,7 @@ class Rules(Base):
 
     @rule(id=st.sampled_from("abcd"))
     def submit_too_late(self, id: str) -> None:
-        spec = JobSpec(id, (GroupSpec("g", Command(("true",)), retry=DEFAULT_RETRY),))
+        spec = JobSpec(id, (GroupSpec("g", Command(("true",)), retry=THREE_ATTEMPTS),))
         stale_ms = self.machine.state.now_ms - LIMITS.submit_window_ms - 1
         assert self.apply(SubmitJob(spec, "late", stale_ms)) is None
 

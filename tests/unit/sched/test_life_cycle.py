@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.sched.support import KEPT, POLICY, Cluster
+from tests.unit.sched.support import KEPT, POLICY, THREE_ATTEMPTS, Cluster
 from tiflow.errors import NotFound
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.duties import due, next_due_ms
@@ -29,7 +29,7 @@ from tiflow.sched.state.commands import (
     TaskEvents,
 )
 from tiflow.sched.state.model import JOB_TRANSITIONS, TASK_TRANSITIONS, Job, JobState, TaskState
-from tiflow.spec.model import DEFAULT_RETRY, Command, GroupSpec, JobSpec, Python, RetryPolicy
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 DOCS = Path(__file__).parents[3] / "docs"
 
@@ -215,7 +215,7 @@ def test_the_loss_of_an_executor_does_not_count_for_retries_max(cluster):
     ],
 )
 def test_only_the_failures_in_retry_on_are_retried(cluster, work, event, state):
-    retry = replace(DEFAULT_RETRY, retry_on=(3, -9) if isinstance(work, Command) else ("KeyError",))
+    retry = replace(THREE_ATTEMPTS, retry_on=(3, -9) if isinstance(work, Command) else ("KeyError",))
     job = submit(cluster, work=work, retry=retry)
 
     cluster.event(cluster.place(job, cluster.register(), 0, 1), "failed", **event)

@@ -39,6 +39,9 @@ pythons = st.builds(
     Python, function=st.sampled_from(["a:b", "pkg.mod:Class.method"]), path=st.lists(texts, max_size=2).map(tuple)
 )
 pool_calls = st.builds(
+    Python,
+    function=st.just("a:b"),
+    attached=st.just(True),
     functions=st.lists(st.binary(min_size=1, max_size=8), min_size=1, max_size=2).map(tuple),
     path=st.lists(texts, max_size=2).map(tuple),
     python=st.sampled_from(["", "3.11"]),
