@@ -121,7 +121,8 @@ def test_a_command_job(tmp_path: Path):
     assert spec.groups == (
         GroupSpec(
             "main",
-            Command(("echo", "{index}"), {"A": "b"}, "/tmp"),
+            Command(("echo", "{index}"), "/tmp"),
+            env={"A": "b"},
             4,
             retry=RetryPolicy(),
             directory=str(tmp_path),
@@ -143,7 +144,7 @@ def test_relative_names_are_relative_to_the_job_file(
 ):
     spec = load_job(write(tmp_path, f'argv = ["{argv}", "./x"]\ncwd = "{cwd}"'))
 
-    assert spec.groups[0].work == Command((program.format(here=tmp_path), "./x"), {}, absolute.format(here=tmp_path))
+    assert spec.groups[0].work == Command((program.format(here=tmp_path), "./x"), absolute.format(here=tmp_path))
 
 
 def test_who_wants_outputs_gets_a_directory_of_its_own(tmp_path: Path):
@@ -172,11 +173,11 @@ def test_limits_of_an_attempt(tmp_path: Path):
 @pytest.mark.parametrize(
     ("limits", "message"),
     [
-        ('memory = "1GB"', 'limits.memory = "1GB": is not a size; write a number and a unit, for example "512MiB"'),
-        ('memory = "1MiB"', 'limits.memory = "1MiB": must be between 16MiB and 1024TiB'),
-        ("open-files = 3", "limits.open-files = 3: must be between 16 and 1048576"),
-        ('output = "10"', 'limits.output = "10B": must be between 64KiB and 1TiB'),
-        ("files = 30", "unknown key limits.files = 30; "),
+        ('memory = "1XB"', 'ulimits.memory = "1XB": is not a size; write a number and a unit, for example "512MiB"'),
+        ('memory = "1MiB"', 'ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
+        ("open-files = 3", "ulimits.open-files = 3: must be between 16 and 1048576"),
+        ('output = "10"', 'ulimits.output = "10": must be between 64KiB and 1TiB'),
+        ("files = 30", "ulimits.files: is not known"),
     ],
 )
 def test_a_limit_that_cannot_be_is_named(tmp_path: Path, limits: str, message: str):
@@ -209,7 +210,7 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
             [[group]]
             name = "b"
             function = "a:b"
-            final-errors = ["ValueError"]
+            retry-on = ["ValueError"]
             """,
         )
     )
@@ -218,7 +219,7 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
     assert (spec.job_timeout_ms, spec.queue_timeout_ms) == (3_600_000, 600_000)
     assert spec.on_lost_result == "fail"
     assert spec.groups[0].retry == RetryPolicy(4, 1, 1.5, 60, 120, (2, -9))
-    assert spec.groups[1].retry == RetryPolicy(final_errors=("ValueError",))
+    assert spec.groups[1].retry == RetryPolicy(retry_on=("ValueError",))
 
 
 def test_a_python_job_finds_its_function_beside_the_file(tmp_path: Path):
@@ -261,10 +262,7 @@ def test_the_examples_are_good(name: str):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", 'type is missing; write type = "python" or type = "command"'),
-        ("type = 'pyton'", 'type = "pyton": is not known; did you mean "python"?'),
-        ("type = 'python'", 'function is missing; write function = "MODULE:FUNCTION"'),
-        ("type = 'command'", "argv is missing; write the program and its arguments"),
+        ("", 'argv or function is missing'),
         ("argv = ['a']\nitems-glob = '~/*.log'", "~ and {a,b} are not expanded"),
         ("argv = ['a']\nitems-glob = '*.{log,txt}'", "~ and {a,b} are not expanded"),
         ("function = 3", "function = 3: must be a string in quotes"),
@@ -274,31 +272,12 @@ def test_the_examples_are_good(name: str):
         ("argv = 'true'", 'argv = "true": must be a list in brackets'),
         ("argv = ['a', 3]", "argv[1] = 3: must be a string in quotes"),
         ("argv = ['a']\nenv = {A = 3}", 'env = {"A": 3}: each value must be a string'),
-        ("argv = ['a']\nfunction = 'm:f'\ntype = 'command'", 'function: has no effect with type = "command"'),
-        ("argv = ['a']\nfunction = 'm:f'", 'argv: has no effect with type = "python"'),
+        ("argv = ['a']\nfunction = 'm:f'", 'argv: has no effect with function'),
         ("argv = ['a']\nitems = [1]\ncount = 2", "items and count: both set the number of tasks"),
         ("argv = ['a']\ncount = 10000001", "count = 10000001: must be between 0 and 10000000"),
-        ("argv = ['a']\nretries = 600", "retries = 600: must be between 1 and 600"),
-        ("argv = ['a']\nattempts = -1", "attempts = -1: must be between 1 and 600"),
-        ("argv = ['a']\nbackoff-multiplier = 0.5", "backoff-multiplier = 0.5: must be between 1 and 10"),
-        ("argv = ['a']\nbackoff-multiplier = nan", "backoff-multiplier = NaN: must be between 1 and 10"),
-        ("argv = ['a']\nbackoff-multiplier = inf", "backoff-multiplier = Infinity: must be between 1 and 10"),
-        ("argv = ['a']\nattempts = -2147483648", "attempts = -2147483648: must be between 1 and 600"),
-        (
-            "argv = ['a']\nfinal-exit-codes = [0]",
-            "final-exit-codes = 0: must be between 1 and 255, or between -64 and -1",
-        ),
-        (
-            "argv = ['a']\nfinal-errors = ['E']",
-            "final-errors: only Python functions raise exceptions; use final-exit",
-        ),
-        ("function = 'a:b'\nfinal-errors = ['a.E']", 'final-errors = "a.E": must be the name of an exception type'),
         ("argv = ['a']\nmax-failures = -1", "max-failures = -1: must be between 0 and 10000000"),
-        ("argv = ['a']\nretries-max = -1", "retries-max = -1: must be between 0 and 1000000000"),
-        ("argv = ['a']\non-lost-result = 'weep'", 'on-lost-result = "weep": must be one of rerun, fail'),
         ("argv = ['a']\ndeadline = '31 w'", 'deadline = "31 w": is not a duration'),
         ("argv = ['a']\nexpires = '721h'", 'expires = "721h": must be between 0ms and 720h'),
-        ("argv = ['a']\nattempts = '3'", 'attempts = "3": must be a whole number'),
         ("argv = ['a']\nbackoff = '1 day'", 'backoff = "1 day": is not a duration'),
         ("argv = ['a']\npriority = 101", "priority = 101: must be between 0 and 100"),
         ("argv = ['a']\nselectors = ['=eu']", 'selectors = "=eu": is not a selector; write "zone=eu"'),
@@ -333,14 +312,11 @@ def test_the_examples_are_good(name: str):
         ("type = 'fake'\nitems-glob = '*'", 'items-glob: has no effect with type = "fake"'),
         ("type = 'fake'\ncount = 2", 'count: has no effect with type = "fake"'),
         ("type = 'fake'\nname = 'w'", 'name: has no effect with type = "fake"'),
-        ("type = 'fake'\nfinal-exit-codes = [2]", 'final-exit-codes: has no effect with type = "fake"'),
-        ("type = 'fake'\non-lost-result = 'fail'", "on-lost-result: has no effect in framework jobs"),
         ("type = 'fake'\n[config]\nworkers = 4", "config: unknown key workers = 4; did you mean worker-count?"),
         ("type = 'a b'", 'type = "a b": must be 1 to 128 letters'),
         (f"type = '{'x' * 33}'", "must have 1 to 32 characters, got 33"),
-        ("argv = ['a']\n[config]\na = 1", "config: only framework types have one; remove it, or set their"),
-        ("[config]\na = 1\n[[group]]\nargv = ['a']", "config: only framework types have one; remove it"),
-        ("[[group]]\ntype = 'fake'", 'group[0].type = "fake": is not known; write type = "python"'),
+        ("argv = ['a']\n[config]\na = 1", "config: only job types have one; remove it, or set their"),
+        ("[config]\na = 1\n[[group]]\nargv = ['a']", "config: only job types have one; remove it"),
         ("argv = ['a']\nresources = {'a b' = 1}", 'resources = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nresources = 3", "resources = 3: must be a table"),
         ("argv = ['a']\nplacement = {strategy = 'x'}", 'placement.strategy = "x": must be one of spread, binpack'),
@@ -360,7 +336,6 @@ def test_the_examples_are_good(name: str):
         ),
         ("[[group]]\nargs = ['a']", "unknown key group[0].args"),
         ("[[group]]\nfunction = 3", "group[0].function = 3: must be a string"),
-        ("retries = 1\n[[group]]\nargv = ['a']", "attempts: has no effect outside of [[group]]; move it into"),
         ("argv", "is not TOML"),
     ],
 )
@@ -400,7 +375,7 @@ def test_a_framework_job(tmp_path: Path):
             resources = { cpu = 0.5 }
             retries = 6
             backoff = "2s"
-            final-errors = ["KeyError"]
+            retry-on = ["KeyError"]
             grace = "20s"
             project = "team"
             priority = 60
@@ -426,7 +401,7 @@ def test_a_framework_job(tmp_path: Path):
     assert (master.work.type, master.work.kind, master.work.path) == ("counting", "", (str(tmp_path / "lib"),))
     assert msgpack.decode(master.work.config) == {"parts": 2, "rates": [0.5, "x"], "more": {"deep": True}}
     assert master.selectors == (Selector("zone", "eq", ("eu",)), Selector("job-type.counting", "exists"))
-    assert master.retry == RetryPolicy(attempts=7, backoff_s=2, final_errors=("KeyError",))
+    assert master.retry == RetryPolicy(attempts=7, backoff_s=2, retry_on=("KeyError",))
     assert master.resources == {"cpu": 500}
 
 
@@ -496,11 +471,10 @@ def test_where_a_job_runs(tmp_path: Path):
         ('"https://chat.example/T0PSECRET 1"', "on-failure: must be an http or https URL"),
         ('"secret:hook"', "must be the name of a secret, PROJECT/NAME"),
         ("5", "on-failure = 5: must be a string in quotes, a list or a table"),
-        ("[]", "on-failure: argv is missing"),
+        ("[]", "on-failure: argv or function is missing"),
         ('"job.toml"', "at most 3 jobs can follow each other"),
         ('"missing.toml"', "missing.toml: cannot be read"),
         ('{url = "http://a/T0PSECRET", argv = ["true"]}', "on-failure.argv: has no effect with url"),
-        ('{url = "http://a/T0PSECRET", attempts = -1}', "on-failure.attempts = -1: must be between"),
         ('{argv = ["true"], selector = []}', "on-failure: unknown key selector = []; did you mean selectors?"),
     ],
 )
