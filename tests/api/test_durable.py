@@ -108,6 +108,10 @@ def test_signals_race_in_the_order_of_their_arrival_and_losers_consume_none():
     assert job.result(timeout_s=LONG_S) == ([1, 2], 3)
 
 
+def test_futures_and_references_reach_a_started_workflow_as_their_values():
+    assert result(sum, [same.submit(1), tiflow.put(2)]) == 3
+
+
 def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(log: Path):
     def caught(failures):
         try:

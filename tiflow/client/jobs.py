@@ -538,7 +538,7 @@ class JobMethods(ClusterMethods, Connection):
             FailedPrecondition: It is not a durable job, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        from tiflow.sdk.workflow import check_signal_name
+        from tiflow.spec.steps import check_signal_name
 
         id: Any = getattr(job, "id", job)  # handles of tiflow.aio have another class
         check_type("job", id, str)

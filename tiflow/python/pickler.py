@@ -2,12 +2,13 @@
 
 import io
 import math
+import operator
 import os
 import pickle
 import sys
 import zlib
 from collections import ChainMap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import lru_cache
@@ -45,6 +46,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     dispatch_table: ClassVar = ChainMap(reducers.TABLE, reducers.PATHS, cloudpickle.Pickler.dispatch_table)
     memo: Any
     globals_ref: dict[int, dict[str, Any]]
+    resolve: Callable[[Any], Any] | None = None  #: see `dumps`
 
     def __init__(self, file: Any) -> None:
         self._writer = file if type(file) is packing.Writer else None
@@ -125,6 +127,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_input(self, obj: object) -> Any:
         if getattr(type(obj), "is_step", False):
             return obj.__reduce__()
+        if self.resolve is not None:
+            return operator.getitem, ((self.resolve(obj),), 0)
         if self._writer is None:
             raise packing.NeedsPackage(
                 f"a {type(obj).__name__} can only be an argument of a task, not a result; return its value instead"
@@ -233,10 +237,13 @@ class _BoundedFile:
         return self._file.write(data)
 
 
-def dumps(value: object) -> bytes:
-    """Pickle a value for `pickle.loads` in a client or a worker process."""
+def dumps(value: object, resolve: Callable[[Any], Any] | None = None) -> bytes:
+    """Pickle a value for `pickle.loads` in a client or a worker process. With `resolve`, each future or reference in
+    the value is replaced by what this function returns for it."""
     with io.BytesIO() as file:
-        Pickler(file).dump(value)
+        pickler = Pickler(file)
+        pickler.resolve = resolve
+        pickler.dump(value)
         return file.getvalue()
 
 

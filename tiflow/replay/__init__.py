@@ -8,6 +8,6 @@ outcome of each step, so the steps that have ended return at once.
     futures    the futures of steps and signals, and waits that give the same answer in each replay
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     perform    one attempt of a step
-    data       arguments and outcomes as bytes, and the digests by which a replay compares arguments
+    data       the store for large values, and the digests by which a replay compares arguments
     specs      the groups of steps and the jobs of children, which inherit the code and settings of the workflow
 """

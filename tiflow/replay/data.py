@@ -1,117 +1,36 @@
-"""The arguments and outcomes of steps as bytes. Large ones are blobs."""
+"""Stores the large values of steps, and computes the digests by which a replay compares arguments."""
 
 import dis
 import inspect
-import pickle
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from contextvars import Context, ContextVar
+from contextvars import Context
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from itertools import islice
 from types import CellType, CodeType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from zlib import crc32
 
-from msgspec import Struct
-
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import packing, pickler, running
-from tiflow.python.encoding import encode_plain
+from tiflow.python import packing, running
 from tiflow.python.raised import Raised
 from tiflow.python.running import Attempt, Process
+from tiflow.python.workflows import Input
 from tiflow.replay.ledger import ask
-from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Blob
-from tiflow.spec.steps import ERROR_CHARS_MAX, NEEDS_MAX, Data, Outcome, StepRequest
+from tiflow.spec.model import INLINE_BYTES_MAX, Blob
+from tiflow.spec.steps import ERROR_CHARS_MAX, Data, Outcome, StepRequest
+
+if TYPE_CHECKING:
+    from tiflow.client.shipping.uploads import Upload
 
 T = TypeVar("T")
 
-PLAIN_BYTES_MAX = 4 << 10
 STORE_S_MAX = 60.0  #: time for which the holders of a blob may be restarting
 DIGEST_DEPTH, DIGEST_WIDTH = 4, 100  #: how much of the arguments a replay compares
 _PRINTED = frozenset({"datetime", "decimal", "fractions", "pathlib", "pathlib._local", "uuid"})
-
-_found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
-_inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns those of what is being loaded
-
-
-class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """The item of a task of a workflow. Other languages can write the first two fields."""
-
-    args: list[Any] = []
-    kwargs: dict[str, Any] = {}
-    pickled: Data = b""  #: instead of these: (args, kwargs)
-    step: int = 0  #: its number; 0: this is the function of the job
-    path: str = ""  #: see `StepSpec.path`
-    inputs: int = 0  #: how many of the first steps that it needs are among its arguments
-    is_child: bool = False
-    has_failed: bool = False  #: whether the step has had its first attempt in the process of the workflow
-
-    def attachments(self, index: int) -> tuple[Attachment, ...]:
-        return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
-
-
-class Input:
-    """The base class of the futures of steps. In arguments, their values take their place."""
-
-    is_step = True  #: tells the pickler to use `__reduce__`, although this is a future
-    number: int
-
-    def step_number(self) -> int:
-        """Return the step whose value replaces this future."""
-        return self.number
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        if (found := _found.get()) is None:
-            raise TypeError(
-                "the future of a step can only be passed as an argument, and not in a closure or a result"
-            )
-        number = self.step_number()
-        found[number] = None
-        return _input, (number,)
-
-
-def _input(number: int) -> Any:
-    return _inputs.get()(number)
-
-
-def dump(value: object) -> tuple[bytes, tuple[int, ...]]:
-    """Pickle a value, and return the steps whose futures it contains. Raises the errors of pickling."""
-    reset = _found.set(found := dict[int, None]())
-    try:
-        data = pickler.dumps(value)
-    except packing.NeedsPackage:
-        raise TypeError(
-            "a workflow cannot use handles, or futures from outside, because they end with their client; pass the "
-            "value, or return it from a step"
-        ) from None
-    finally:
-        _found.reset(reset)
-    if len(found) >= NEEDS_MAX:
-        raise ValueError(
-            f"a step can have fewer than {NEEDS_MAX} futures as arguments; combine them in several steps"
-        )
-    return data, tuple(found)
-
-
-def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
-    """The reverse of `dump`. `value_of` is called once for each step."""
-    values: dict[int, Any] = {}
-    reset = _inputs.set(lambda one: values[one] if one in values else values.setdefault(one, value_of(one)))
-    try:
-        return pickle.loads(data)
-    finally:
-        _inputs.reset(reset)
-
-
-def job_arguments(args: tuple[Any, ...], kwargs: Mapping[str, Any], keep: Callable[[bytes], Data]) -> Arguments:
-    """Return the item of a job, readable if possible. `keep`: see `Store.keep`. Raises the errors of pickling."""
-    plain = encode_plain([list(args), dict(kwargs)])
-    if plain is not None and len(plain) <= PLAIN_BYTES_MAX:
-        return Arguments(list(args), dict(kwargs))
-    return Arguments(pickled=keep(dump((args, kwargs))[0]))
 
 
 class Store:
@@ -156,19 +75,23 @@ class Store:
             time.sleep(0.5)
 
     def _upload(self, data: bytes) -> Blob:
-        from tiflow.client.workflows.submission import own_upload
-
-        upload = own_upload(self._project).another()  # one that has failed stays so
+        upload = _own_upload(self._project).another()  # one that has failed stays so
         blob = upload.add(data, name="a value of a step")
         upload.flush()
         self._uploads.append(upload)
         return blob
 
 
-def _download(project: str, blob: Blob) -> bytearray:
-    from tiflow.client.workflows.submission import own_upload
+@cache
+def _own_upload(project: str) -> "Upload":
+    """Return an empty upload with the client of a worker process."""
+    from tiflow.client.client import Client  # most worker processes never need it
 
-    return own_upload(project).blobs.read(project, blob)
+    return Client()._new_upload(project)
+
+
+def _download(project: str, blob: Blob) -> bytearray:
+    return _own_upload(project).blobs.read(project, blob)
 
 
 def digest(value: object, depth: int = DIGEST_DEPTH) -> int:

@@ -14,7 +14,8 @@ from tiflow.python import calls, running
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import workflow_runner
 from tiflow.python.running import Attempt, CurrentAttempt, Process
-from tiflow.replay.data import Arguments, Store
+from tiflow.python.workflows import Arguments
+from tiflow.replay.data import Store
 from tiflow.replay.ledger import ask
 from tiflow.replay.perform import perform
 from tiflow.replay.replay import Replay

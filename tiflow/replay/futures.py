@@ -9,7 +9,8 @@ from weakref import WeakSet
 from tiflow.errors import FailedPrecondition
 from tiflow.python.future import Future
 from tiflow.python.runner import wait_ms
-from tiflow.replay.data import Input, Store
+from tiflow.python.workflows import Input
+from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tiflow.errors import TaskFailed, TaskStopped
-from tiflow.python import calls, running
+from tiflow.python import calls, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, run
 from tiflow.replay import data
@@ -41,7 +41,7 @@ def perform(
     outer = running.current
     running.current = CurrentAttempt(os.environ.get("TIFLOW_JOB_ID", ""), attempt_number, key, attempt.fence, number)
     try:
-        args, kwargs = data.load(pickled, lambda one: value_of(by_number[one], store))
+        args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
         encoded = calls.encode(run(function, *args, **kwargs), is_readable=False)
     except TaskStopped:
         raise

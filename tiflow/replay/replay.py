@@ -9,12 +9,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
-from tiflow.python import running
+from tiflow.python import running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt, Process
+from tiflow.python.workflows import Arguments
 from tiflow.replay import data, specs
-from tiflow.replay.data import Arguments, Store
+from tiflow.replay.data import Store
 from tiflow.replay.futures import StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
@@ -147,14 +148,14 @@ class Replay:
         self.ledger.check_caller()
         if self._waiter.signals:  # those among the arguments take their steps now, also in a replay
             with suppress(Exception):  # `_dump` records the error
-                data.dump((args, kwargs))
+                workflows.dump((args, kwargs))
         arguments = [data.digest(one) for one in args], sorted((key, data.digest(one)) for key, one in kwargs.items())
         bound = data.digest(data.bound_values(function.function))
-        return self.ledger.next(kind, specs.name_of(function), data.digest(f"{arguments} {bound}"))
+        return self.ledger.next(kind, workflows.name_of(function), data.digest(f"{arguments} {bound}"))
 
     def _dump(self, spec: StepSpec, value: object) -> tuple[bytes, tuple[int, ...]] | None:
         try:
-            return data.dump(value)
+            return workflows.dump(value)
         except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
             self._fail(spec, error)
             return None
@@ -188,7 +189,7 @@ class Replay:
         batches, self._unsent = self._unsent.values(), {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         for unsent in batches:
-            group = specs.with_items(unsent.group, f"{unsent.name}-{unsent.begin[0].number}", unsent.items)
+            group = workflows.with_items(unsent.group, f"{unsent.name}-{unsent.begin[0].number}", unsent.items)
             self.ledger.send(begin=tuple(unsent.begin), group=group, **fields)
 
     # ---- other steps
@@ -208,8 +209,8 @@ class Replay:
     def _start(self, spec: StepSpec, function: Function, pickled: bytes) -> None:
         id = f"{spec.name}-{derive_key(self._attempt.job_key, spec.path)[:16]}"
         try:
-            args, kwargs = data.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
-            item = replace(data.job_arguments(args, kwargs, self._store.keep), is_child=True)
+            args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
+            item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
             child = specs.child(self._attempt.spec, function, item, id)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
@@ -257,12 +258,12 @@ class Replay:
         self.ledger.check_caller()
         pickled, numbers = b"", tuple[int, ...]()
         if type(value) not in (type(None), bool, int, float, str, bytes):
-            pickled, numbers = data.dump(value)  # first, because the future of a signal may begin a step
+            pickled, numbers = workflows.dump(value)  # first, because the future of a signal may begin a step
         self.ledger.check_complete("the end of the function")
         self.flush()
         self._waiter.wait_for_all(self.ledger.running())
         if numbers:
-            value = data.load(pickled, lambda number: StepFuture(self._waiter, number).result())
+            value = workflows.load(pickled, lambda number: StepFuture(self._waiter, number).result())
         read = self._waiter.was_read.union(*self._inputs.values())
         for number, step in sorted(self.ledger.steps.items()):
             if step.spec.kind in (CALL, JOB) and number not in read and self.failed(number):

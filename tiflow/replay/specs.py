@@ -1,10 +1,9 @@
 """The specs of the tasks and jobs that a workflow starts. They get its code, files, packages and secrets."""
 
 import os
-import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeGuard
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -12,19 +11,10 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import calls, pickler
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import group_spec
-from tiflow.replay.data import Arguments
-from tiflow.spec.items import items_encode
+from tiflow.python.workflows import Arguments, name_of, with_items, with_jobs
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
-from tiflow.spec.options import SCHEDULE_KINDS, STEP, WORKFLOW, check_options
-
-NAME_CHARS_MAX = 60
-
-
-def name_of(function: Callable[..., Any]) -> str:
-    """Return a name that can be part of an id."""
-    name = getattr(function, "__name__", None) or type(function).__name__
-    return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
+from tiflow.spec.options import STEP, check_options
 
 
 def work_of(master: GroupSpec, function: Callable[..., Any]) -> Python:
@@ -43,13 +33,6 @@ def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) 
     return _group(master, replace(work, code=b""), check_options(options, STEP))  # the leader adds the code
 
 
-def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
-    blobs = tuple(one for index, item in enumerate(items) for one in item.attachments(index))
-    return replace(
-        group, name=name, count=len(items), items=items_encode(items), attachments=group.attachments + blobs
-    )
-
-
 def child(master: GroupSpec, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
     """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
     function = callable_of(workflow)
@@ -60,17 +43,6 @@ def child(master: GroupSpec, workflow: Function, item: Arguments, id: str = "") 
     return job_spec(
         (with_items(_group(master, work_of(master, function), given), MASTER_GROUP, [item]),), given, open=True
     )
-
-
-def is_workflow(value: object) -> TypeGuard[Function]:
-    return isinstance(value, Function) and value.is_workflow
-
-
-def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
-    """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
-    options = {name: value for name, value in workflow.explicit_options.items() if name not in SCHEDULE_KINDS}
-    jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
-    return check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
 
 
 def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:

@@ -12,7 +12,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.runner import Function, replay_runner, wait_ms
 from tiflow.spec.options import DEPLOY, Options, check_options
-from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.spec.steps import check_signal_name
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
@@ -164,8 +164,3 @@ def signal(name: str) -> "Future[Any]":
         raise FailedPrecondition("only a workflow receives signals, and only on the cluster; run it with `start`")
     future: Future[Any] = runner.signal(name)
     return future
-
-
-def check_signal_name(name: object) -> None:
-    if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
-        raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")

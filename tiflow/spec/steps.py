@@ -8,6 +8,7 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
+from tiflow.errors import InvalidArgument
 from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
@@ -33,6 +34,11 @@ Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
 Amount: TypeAlias = Annotated[int, Meta(ge=-(1 << 50), le=1 << 50)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
+
+
+def check_signal_name(name: object) -> None:
+    if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
+        raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
 
 
 class StepSpec(Record, frozen=True):

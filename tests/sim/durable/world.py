@@ -24,8 +24,8 @@ from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
 from tiflow.python import calls
+from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
-from tiflow.replay.data import Arguments
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply

@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
-from tiflow.client.workflows import submission
 from tiflow.framework import JobMaster
 from tiflow.replay import data
 
@@ -40,14 +39,14 @@ def workflow(path: str) -> str:
 def impatient(path: str, broken: str) -> int:
     """Create the file `broken`, and take a step in a process whose time limits for storing values are short."""
     data.STORE_S_MAX = 0.0
-    own_upload = submission.own_upload
+    own_upload = data._own_upload
 
     def short_upload(project: str) -> Any:
         upload = own_upload(project)
         upload.blobs._masters.timeout_s = 1.0
         return upload
 
-    submission.own_upload = short_upload
+    data._own_upload = short_upload
     return len(break_and_return(path, broken))
 
 

@@ -149,5 +149,5 @@ def _took(step: "StepInfo") -> str:
 
 def _result(step: "StepInfo") -> str:
     if step.due_at_ms:
-        return f"{'times out' if step.kind == 'signal' else 'ends'} {when(step.due_at_ms)}"
+        return f"{'times out' if step.name == 'timeout' else 'ends'} {when(step.due_at_ms)}"
     return step.error or step.preview or (f"({size(step.size_bytes)})" if step.size_bytes else "-")

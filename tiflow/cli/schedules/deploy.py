@@ -62,7 +62,7 @@ def _outcome(one: "Deployment") -> str:
 
 def _jobs_in(file: str) -> list[Any]:
     """Return the jobs that a file defines. Those that it only imports are left out."""
-    from tiflow.replay.specs import is_workflow, name_of
+    from tiflow.python.workflows import is_workflow, name_of
 
     module, found = _import(file), dict[str, Any]()
     for value in list(vars(module).values()):

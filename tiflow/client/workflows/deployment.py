@@ -15,9 +15,9 @@ from tiflow.client.handle import JobHandle
 from tiflow.client.shipping import ship
 from tiflow.client.workflows import submission
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
+from tiflow.python import workflows
 from tiflow.python.runner import Function
-from tiflow.replay import specs
-from tiflow.replay.data import Arguments
+from tiflow.python.workflows import Arguments
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.items import items_encode
@@ -31,10 +31,10 @@ _DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "
 
 def deploy(client: Client, job: object, project: str, dry_run: bool) -> Deployment:
     """See `Client.deploy`."""
-    if not specs.is_workflow(job):
+    if not workflows.is_workflow(job):
         raise InvalidArgument(f"workflow = {job!r:.80}: must be a function with the decorator @tiflow.workflow")
     job.check_outermost()
-    name = specs.name_of(job)
+    name = workflows.name_of(job)
     settings = _DEFAULTS | {key: job.explicit_options[key] for key in _DEFAULTS if key in job.explicit_options}
     if settings["cron"]:
         _check_needs_no_arguments(job, settings["cron"])

@@ -3,7 +3,7 @@
 import hashlib
 import time
 from collections.abc import Mapping
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,12 +14,11 @@ from tiflow.client.handle import JobHandle
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, classes, code, pickler, running, versions
+from tiflow.python import calls, classes, code, pickler, running, versions, workflows
 from tiflow.python.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import group_spec
-from tiflow.replay import specs
-from tiflow.replay.data import Arguments, job_arguments
+from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
@@ -38,17 +37,26 @@ def submit(client: Client, job: Function, args: tuple[Any, ...], kwargs: Mapping
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
     """Raises InvalidArgument, and the errors of `upload`."""
     try:
-        return job_arguments(args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data))
+        return job_arguments(
+            args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data), _value_of
+        )
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
 
 
+def _value_of(source: Any) -> Any:
+    """Wait for a future or a job among the arguments, or read a reference."""
+    if hasattr(source, "result"):
+        return source.result()
+    return source.get()
+
+
 def spec_of(client: Client, job: Function, item: Arguments, upload: Upload, *, is_deployed: bool = False) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
-    given = specs.with_jobs(
+    given = workflows.with_jobs(
         job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload, is_deployed=is_deployed)
     )
     with without_script_directory():
@@ -71,10 +79,10 @@ def spec_of(client: Client, job: Function, item: Arguments, upload: Upload, *, i
         assert isinstance(group.work, Python)
         deployed = replace(work.program, id=version.hexdigest())
         group = replace(group, work=replace(group.work, program=deployed))
-    labels = {"function": specs.name_of(job), "version": version.hexdigest()[:8]}
+    labels = {"function": workflows.name_of(job), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(
-        job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
+        job_spec((workflows.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
     )
 
 
@@ -86,9 +94,3 @@ def _recent_main(work: Python) -> bytes:
 @lru_cache(maxsize=16)
 def _dump_main(*key: object) -> bytes:
     return pickler.dump_main()
-
-
-@cache
-def own_upload(project: str) -> Upload:
-    """Return an empty upload with the client of a worker process."""
-    return Client()._new_upload(project)

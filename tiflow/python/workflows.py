@@ -1,0 +1,133 @@
+"""The arguments and specs of workflows, which both clients and replays build."""
+
+import pickle
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any, TypeGuard
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.python import packing, pickler
+from tiflow.python.encoding import encode_plain
+from tiflow.python.runner import Function
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
+from tiflow.spec.options import SCHEDULE_KINDS, WORKFLOW, check_options
+from tiflow.spec.steps import NEEDS_MAX, Data
+
+PLAIN_BYTES_MAX = 4 << 10
+NAME_CHARS_MAX = 60
+
+_found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
+_inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns those of what is being loaded
+
+
+class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """The item of a task of a workflow. Other languages can write the first two fields."""
+
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    pickled: Data = b""  #: instead of these: (args, kwargs)
+    step: int = 0  #: its number; 0: this is the function of the job
+    path: str = ""  #: see `StepSpec.path`
+    inputs: int = 0  #: how many of the first steps that it needs are among its arguments
+    is_child: bool = False
+    has_failed: bool = False  #: whether the step has had its first attempt in the process of the workflow
+
+    def attachments(self, index: int) -> tuple[Attachment, ...]:
+        return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
+
+
+class Input:
+    """The base class of the futures of steps. In arguments, their values take their place."""
+
+    is_step = True  #: tells the pickler to use `__reduce__`, although this is a future
+    number: int
+
+    def step_number(self) -> int:
+        """Return the step whose value replaces this future."""
+        return self.number
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if (found := _found.get()) is None:
+            raise TypeError(
+                "the future of a step can only be passed as an argument, and not in a closure or a result"
+            )
+        number = self.step_number()
+        found[number] = None
+        return _input, (number,)
+
+
+def _input(number: int) -> Any:
+    return _inputs.get()(number)
+
+
+def dump(value: object, resolve: Callable[[Any], Any] | None = None) -> tuple[bytes, tuple[int, ...]]:
+    """Pickle a value, and return the steps whose futures it contains. `resolve`: see `pickler.dumps`.
+
+    Raises the errors of pickling.
+    """
+    reset = _found.set(found := dict[int, None]())
+    try:
+        data = pickler.dumps(value, resolve)
+    except packing.NeedsPackage:
+        raise TypeError(
+            "a workflow cannot use handles, or futures from outside, because they end with their client; pass the "
+            "value, or return it from a step"
+        ) from None
+    finally:
+        _found.reset(reset)
+    if len(found) >= NEEDS_MAX:
+        raise ValueError(
+            f"a step can have fewer than {NEEDS_MAX} futures as arguments; combine them in several steps"
+        )
+    return data, tuple(found)
+
+
+def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
+    """The reverse of `dump`. `value_of` is called once for each step."""
+    values: dict[int, Any] = {}
+    reset = _inputs.set(lambda one: values[one] if one in values else values.setdefault(one, value_of(one)))
+    try:
+        return pickle.loads(data)
+    finally:
+        _inputs.reset(reset)
+
+
+def job_arguments(
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    keep: Callable[[bytes], Data],
+    resolve: Callable[[Any], Any] | None = None,
+) -> Arguments:
+    """Return the item of a job, readable if possible. `keep`: see `Store.keep`. Raises the errors of pickling."""
+    plain = encode_plain([list(args), dict(kwargs)])
+    if plain is not None and len(plain) <= PLAIN_BYTES_MAX:
+        return Arguments(list(args), dict(kwargs))
+    return Arguments(pickled=keep(dump((args, kwargs), resolve)[0]))
+
+
+def name_of(function: Callable[..., Any]) -> str:
+    """Return a name that can be part of an id."""
+    name = getattr(function, "__name__", None) or type(function).__name__
+    return re.sub(r"[^A-Za-z0-9_]", "", name).lstrip("_")[:NAME_CHARS_MAX] or "step"
+
+
+def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
+    blobs = tuple(one for index, item in enumerate(items) for one in item.attachments(index))
+    return replace(
+        group, name=name, count=len(items), items=items_encode(items), attachments=group.attachments + blobs
+    )
+
+
+def is_workflow(value: object) -> TypeGuard[Function]:
+    return isinstance(value, Function) and value.is_workflow
+
+
+def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
+    """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
+    options = {name: value for name, value in workflow.explicit_options.items() if name not in SCHEDULE_KINDS}
+    jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
+    return check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
