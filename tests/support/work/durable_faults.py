@@ -19,11 +19,11 @@ def note(path: str, **fields: Any) -> None:
 @tiflow.task(retries=50, backoff=0.001)
 def effect(path: str, *inputs: Any, size: int = 0) -> list[Any]:
     step, nonce = tiflow.current(), os.urandom(8).hex()
-    note(path, key=step.key, attempt=step.attempt, nonce=nonce, job=step.job_id, number=step.number)
+    note(path, key=step.key, attempt=step.fence, nonce=nonce, job=step.job_id, number=step.step)
     time.sleep(random.random() * 0.02)  # so that kills hit steps
     if random.random() < 0.05:
         raise ConnectionError(nonce)
-    return [step.key, step.attempt, nonce, "x" * size]
+    return [step.key, step.fence, nonce, "x" * size]
 
 
 @tiflow.workflow
