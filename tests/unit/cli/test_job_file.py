@@ -122,10 +122,10 @@ def test_a_command_job(tmp_path: Path):
         GroupSpec(
             "main",
             Command(("echo", "{index}"), "/tmp"),
-            env={"A": "b"},
             4,
             retry=RetryPolicy(),
             directory=str(tmp_path),
+            env={"A": "b"},
         ),
     )
 
@@ -262,7 +262,7 @@ def test_the_examples_are_good(name: str):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", 'argv or function is missing'),
+        ("", "argv or function is missing"),
         ("argv = ['a']\nitems-glob = '~/*.log'", "~ and {a,b} are not expanded"),
         ("argv = ['a']\nitems-glob = '*.{log,txt}'", "~ and {a,b} are not expanded"),
         ("function = 3", "function = 3: must be a string in quotes"),
@@ -272,7 +272,7 @@ def test_the_examples_are_good(name: str):
         ("argv = 'true'", 'argv = "true": must be a list in brackets'),
         ("argv = ['a', 3]", "argv[1] = 3: must be a string in quotes"),
         ("argv = ['a']\nenv = {A = 3}", 'env = {"A": 3}: each value must be a string'),
-        ("argv = ['a']\nfunction = 'm:f'", 'argv: has no effect with function'),
+        ("argv = ['a']\nfunction = 'm:f'", "argv: has no effect with function"),
         ("argv = ['a']\nitems = [1]\ncount = 2", "items and count: both set the number of tasks"),
         ("argv = ['a']\ncount = 10000001", "count = 10000001: must be between 0 and 10000000"),
         ("argv = ['a']\nmax-failures = -1", "max-failures = -1: must be between 0 and 10000000"),
