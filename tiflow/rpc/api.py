@@ -379,19 +379,23 @@ class GetJobStory(Request[JobStory], frozen=True):
 # ---- open jobs (pools of clients): groups are added until the job is sealed. Each call renews the client's lease
 
 
-class AddGroup(Request[PoolInfo], frozen=True):
+ADDED_GROUPS_MAX = 64  #: in one request
+GroupNames = Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(max_length=POOL_GROUPS_MAX)]
+
+
+class AddGroups(Request[PoolInfo], frozen=True):
     right = Right(SUBMITTER, repeats=True, uid="uid")
     uid: Count  #: uid of the job
-    number: Count  #: consecutive number of the added group, from 1 on
-    group: GroupSpec
-    #: ended groups whose results were read
-    drop: Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(max_length=POOL_GROUPS_MAX)] = ()
+    number: Count  #: consecutive number of the first added group, from 1 on
+    groups: Annotated[tuple[GroupSpec, ...], Meta(min_length=1, max_length=ADDED_GROUPS_MAX)]
+    drop: GroupNames = ()  #: ended groups whose results were read
     waiter: Task | None = None
 
 
 class CloseGroups(Request[PoolInfo], frozen=True):
     right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
     uid: Count
+    drop: GroupNames = ()  #: as in `AddGroups`
 
 
 class CancelTasks(Request[tuple[tuple[int, int], ...]], frozen=True):

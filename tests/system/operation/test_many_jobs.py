@@ -149,7 +149,7 @@ def use_durable(ask: Ask) -> None:
 
 def use_pool(ask: Ask) -> None:
     uid = ask(api.SubmitJob(JobSpec("pool", (), open=True, client_ttl_ms=60_000), *token())).uid
-    ask(api.AddGroup(uid, 1, NOWHERE))
+    ask(api.AddGroups(uid, 1, (NOWHERE,)))
     ask(api.RenewClient(uid))
     ask(api.CancelTasks(uid, "main", 0, 1))
     ask(api.CloseGroups(uid))

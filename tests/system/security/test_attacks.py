@@ -74,7 +74,7 @@ REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
     "allowed regexes": (lambda: submit([group(selectors=regexes("a{0,140}", 16))]), "accepted"),
     "repetitions": (lambda: submit([group(selectors=regexes("a{0,1000}" * 28, 1))]), "300 instructions"),
     "classes": (lambda: submit([group(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))]), "Unicode classes"),
-    "drop": (lambda: api.AddGroup(1, 1, group(), array("a", 40_000)), "length <= 1000"),
+    "drop": (lambda: api.AddGroups(1, 1, (group(),), array("a", 40_000)), "length <= 1000"),
     "ranges": (lambda: api.RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
     "config": (
         lambda: api.UpdateJob(submit([group(Framework("t", config=api.encode({"k": array([], 2_000_000)})))]).spec),

@@ -38,7 +38,7 @@ ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
-    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
+    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|CloseGroups|CancelTasks|RenewClient"
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"

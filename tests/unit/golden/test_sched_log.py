@@ -498,7 +498,7 @@ class Recorder:
                 CancelTasks(job.uid, group.name, 1, 3), CancelTasks(job.uid, old[0] if old else "", 0, 9, True)
             )
         if step % 20 == 19:
-            self.propose(CloseGroups(job.uid, "its client is gone" * (step % 40 == 39)))
+            self.propose(CloseGroups(job.uid, "its client is gone" * (step % 40 == 39), old[:1]))
 
     def use_framework_jobs(self, step: int) -> None:
         """Job masters start and stop workers. Requests of earlier and later attempts are rejected."""

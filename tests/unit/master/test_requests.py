@@ -21,7 +21,7 @@ from tiflow.security.principal import Caller, Principal
 
 #: requests that may have taken effect when their answer is lost
 WRITES = {
-    "AddGroup",
+    "AddGroups",
     "CancelJob",
     "CancelTasks",
     "CloneJob",

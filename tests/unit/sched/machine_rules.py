@@ -405,7 +405,8 @@ class Rules(Base):
     @precondition(lambda self: self.jobs)
     def seal(self, data: st.DataObject, failure: str) -> None:
         job = pick(data, [job for job in self.jobs if job.spec.open] or self.jobs)
-        self.apply(CloseGroups(job.uid, failure))
+        names = tuple(group.name for group in self.machine.state.groups_of(job))
+        self.apply(CloseGroups(job.uid, failure, names[: data.draw(st.integers(0, 2))]))
 
     @rule(data=st.data(), force=st.booleans(), off=st.sampled_from([0, 0, 1]))
     @precondition(lambda self: any(group.count for group in self.machine.state.groups.values()))

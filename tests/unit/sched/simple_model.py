@@ -452,6 +452,8 @@ class ReferenceModel:
             job.cancel_waiting()
         elif job is not None and job.open and not job.closed:
             assert not job.framework
+            for name in () if job.sealed else command.drop:
+                job.drop(name)
             job.sealed = True
 
     def _cancel_tasks(self, command: CancelTasks, reply: Reply) -> None:

@@ -108,6 +108,17 @@ def test_a_job_fails_if_a_task_of_a_dropped_group_has_failed(cluster):
     assert cluster.status(job) is JobState.FAILED
 
 
+def test_closing_drops_the_groups_that_have_ended_and_keeps_their_counts(cluster):
+    job, executor = open_job(cluster), cluster.register()
+    add(cluster, job, 1)
+    cluster.event(cluster.place(job, executor, 0, 1), "succeeded")
+
+    cluster.apply(CloseGroups(job.uid, drop=("g",)))
+
+    assert cluster.status(job) is JobState.SUCCEEDED
+    assert (cluster.state.jobs["pool"].dropped, cluster.state.groups) == (1, {})
+
+
 def test_failures_of_dropped_groups_count_for_max_failures(cluster):
     job, executor = open_job(cluster, max_failures=2), cluster.register()
     add(cluster, job, 1)

@@ -93,7 +93,7 @@ class Services:
             api.SendSignal: self.jobs.send_signal,
             api.ListSteps: self.jobs.list_steps,
             api.StartJob: self.jobs.start_job,
-            api.AddGroup: self.pools.add_group,
+            api.AddGroups: self.pools.add_groups,
             api.CloseGroups: self.pools.close_groups,
             api.CancelTasks: self.pools.cancel_tasks,
             api.RenewClient: self.pools.renew_client,

@@ -1,5 +1,7 @@
 """The handlers for pools: open jobs, to which a client adds groups of tasks for as long as it renews its lease."""
 
+import asyncio
+
 from msgspec.structs import replace
 
 from tiflow.errors import NotFound
@@ -25,29 +27,45 @@ class PoolService:
         self._context = context
         self._proposer = context.proposer
 
-    async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
+    async def add_groups(self, request: api.AddGroups, caller: Caller) -> PoolInfo:
+        """The commands are proposed together, so that groups with different options share one log entry."""
         uid, drop = request.uid, request.drop
         self._context.record_wait(request.waiter, uid)
-        group = replace(request.group, retry=request.group.retry.with_defaults(self._context.retry))
-        command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
+        commands = []
+        for number, group in enumerate(request.groups, request.number):
+            spec = replace(group, retry=group.retry.with_defaults(self._context.retry))
+            commands.append(await self._proposer.admit(AddGroup(uid, number, spec, drop)))
+            drop = ()
         leader = self._context.leader
-        leader.placer.place_new(self._context.state.job_of(uid), [Group(uid, group.name, 0, group.count, spec=group)])
-        job = await self._proposer.propose(command)
+        if len(commands) == 1:
+            spec = commands[0].group
+            leader.placer.place_new(self._context.state.job_of(uid), [Group(uid, spec.name, 0, spec.count, spec=spec)])
+            job = await self._proposer.propose(commands[0])
+        else:
+            job = (await asyncio.gather(*map(self._proposer.propose, commands)))[-1]
         leader.pool_leases.renew(uid)
-        if gone := [name for name in drop if (uid, name) not in self._context.state.groups]:
-            leader.dispatcher.drop_groups(uid, gone)
+        kept = self._remove_data(leader, uid, request.drop)
         if self._context.state.waiting:
             leader.wake()
-        info = self._pool_info(job, tuple(name for name in drop if (uid, name) in self._context.state.groups))
-        if group.packages is None:
+        info = self._pool_info(job, kept)
+        if all(group.packages is None for group in request.groups):
             return info
-        # a busy pool sends no `RenewClient`
+        # a busy client sends no `RenewClient`
         return replace(info, preparing=tuple(preparations(leader.sessions.values(), uid)))
 
     async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:
         leader = self._context.leader
-        await self._proposer.propose(CloseGroups(request.uid))
+        await self._proposer.propose(CloseGroups(request.uid, drop=request.drop))
+        self._remove_data(leader, request.uid, request.drop)
         return await self._renewed(leader, request.uid)
+
+    def _remove_data(self, leader: Leader, uid: int, names: tuple[str, ...]) -> tuple[str, ...]:
+        """Let the executors remove the data of those groups that were dropped, and return the others."""
+        groups = self._context.state.groups
+        gone = [name for name in names if (uid, name) not in groups]
+        if gone and self._context.state.job_of(uid) is not None:
+            leader.dispatcher.drop_groups(uid, gone)
+        return tuple(name for name in names if (uid, name) in groups)
 
     async def cancel_tasks(self, request: api.CancelTasks, caller: Caller) -> tuple[tuple[int, int], ...]:
         leader = self._context.leader
@@ -74,4 +92,4 @@ class PoolService:
     def _pool_info(self, job: Job, kept: tuple[str, ...] = ()) -> PoolInfo:
         state = self._context.state
         job = state.job_of(job.uid) or job
-        return PoolInfo(job_state(job, state.groups_of(job)), job.failure, kept)
+        return PoolInfo(job_state(job, state.groups_of(job)), job.failure, kept, added=job.added)

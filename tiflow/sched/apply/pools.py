@@ -84,7 +84,7 @@ def close_groups(draft: Draft, command: CloseGroups) -> bool:
         return True
     _check_client_decides(job)
     if job.takes_groups:
-        draft.jobs[job.id] = replace(job, sealed=True)
+        draft.jobs[job.id] = replace(drop_groups(draft, job, command.drop), sealed=True)
         draft.touched[job.uid] = None
     return False
 

@@ -383,6 +383,7 @@ class CloseGroups(Record, frozen=True, tag=19):
 
     uid: int
     failure: str = ""
+    drop: tuple[str, ...] = ()  #: as in `AddGroup`; ignored with `failure`
 
 
 class CancelTasks(Record, frozen=True, tag=24):
