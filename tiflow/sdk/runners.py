@@ -14,9 +14,9 @@ def current_runner() -> Runner:
     runner = replay_runner()
     if runner is not None:
         return runner
-    from tiflow.client.connection import current  # most worker processes never need the client
+    from tiflow.client.connect import current_client  # most worker processes never need the client
 
-    return current().runner
+    return current_client()._calls.runner
 
 
 def replay_runner() -> Runner | None:
