@@ -48,7 +48,6 @@ def suspended(job: tiflow.JobHandle, reason: str) -> None:
 
 def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_steps(client: tiflow.Client, log: Path):
     def order():
-        print(os.getpid(), file=(log.parent / "pids").open("a"), flush=True)
         first = note(log, "first")
         try:
             return first, crash_once(log), tiflow.signal("go").result(), tiflow.signal("go").result(), first
@@ -57,8 +56,6 @@ def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_ste
 
     job = run.start(order)
     suspended(job, "step 3: signal go, at test_durable.py:")
-    pids = (log.parent / "pids").read_text().split()
-    eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
     assert not any(executor.running for executor in client.executors())
     job.pause()
     client.signal(job.id, "go", {1, 2})

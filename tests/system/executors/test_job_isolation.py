@@ -1,4 +1,4 @@
-"""A job that changes the state of its processes does not affect later jobs on the same executor."""
+"""A program that changes the state of its processes does not affect later programs on the same executor."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.support.cluster import REPOSITORY, Cluster
 from tests.support.work.rude import POLITE, RUDE
 from tiflow.client.client import Client
+from tiflow.client.shipping import program
 from tiflow.errors import NotFound
 from tiflow.spec.model import RetryPolicy
 
@@ -20,6 +21,7 @@ ONCE = RetryPolicy(attempts=1)
 
 def outcome(client: Client, name: str) -> Any:
     """Run a polite function as a job. Return its result, its error and its logs."""
+    program.renew()
     job = client.run_python("rude:be_polite", [name], path=WORK, retry=ONCE, outputs=[])
     job.wait(timeout_s=60)
     (result,) = job.results(outcomes=True)
@@ -39,10 +41,11 @@ def executor() -> Iterator[tuple[Client, dict[str, Any]]]:
 
 @settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(rude=st.lists(st.sampled_from(sorted(RUDE)), min_size=1, max_size=3), polite=st.sampled_from(sorted(POLITE)))
-def test_a_job_is_not_affected_by_the_job_before(
+def test_a_program_is_not_affected_by_the_program_before(
     executor: tuple[Client, dict[str, Any]], rude: list[str], polite: str
 ):
     client, fresh = executor
+    program.renew()
     client.run_python("rude:be_rude", rude, path=WORK, retry=ONCE, outputs=[]).wait(timeout_s=60)
 
     assert outcome(client, polite) == fresh[polite]
