@@ -113,7 +113,6 @@ from tiflow.spec.model import (
     After,
     Attachment,
     Blob,
-    Call,
     Cause,
     Command,
     Files,
@@ -320,9 +319,9 @@ class Recorder:
         retry = RetryPolicy(3, 0.005, 1.5, 7)
         command = Command(("true",), result="stdout")
         python = Python(
-            "m:f", pickled=b"p", main=b"m", python="3.11", cloudpickle="3", program=Program("p", ("/i",), "3.11")
+            "m:f", functions=(b"p",), main=b"m", python="3.11", cloudpickle="3", program=Program("p", ("/i",), "3.11")
         )
-        call = Call((b"f",), main=b"m", initializer=b"i", program=Program("p"))
+        call = Python("", attached=True, functions=(b"f",), main=b"m", initializer=b"i", program=Program("p"))
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
             GroupSpec(
@@ -350,7 +349,9 @@ class Recorder:
         kept = msgpack.encode([[9_999, b"sha"]] * 2)
         events = (
             TaskEvent(placement.id, 0, 2, "succeeded", kept, cpu_us=5, memory_bytes=6),
-            TaskEvent(placement.id, 2, 3, "failed", error="no such function", final=True),
+            TaskEvent(
+                placement.id, 2, 3, "failed", error="no such function", final=True, exception=msgpack.encode(b"x")
+            ),
         )
         self.propose(
             BlockTasks(placement.id, (3,), stalled=True),
@@ -486,13 +487,19 @@ class Recorder:
     def use_pool(self, step: int) -> None:
         """Add groups, cancel some of their tasks, and drop them. The pool is sealed, or fails without its client."""
         if step % 20 == 0:
-            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, on_lost_result="fail")
+            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, on_lost_result="fail", is_call=True)
             self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
         job = self.machine.state.jobs.get(f"pool-{step // 20 * 20}")
         if job is None:
             return
         items = (msgpack.encode([b"x"] * 5),)
-        group = GroupSpec(f"call-{step}", Call((b"f",), ("/p",), "3.11", "3"), 5, items, retry=RetryPolicy(1))
+        group = GroupSpec(
+            f"call-{step}",
+            Python("", ("/p",), (b"f",), python="3.11", cloudpickle="3", attached=True),
+            5,
+            items,
+            retry=RetryPolicy(1),
+        )
         old = tuple(name for name in self.machine.state.group_names.get(job.uid, ()))
         add = AddGroup(job.uid, job.added + 1, group, old[:2])
         self.propose(add, add)

@@ -1,30 +1,33 @@
 """The runner outside of workflows."""
 
-import functools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from typing import Any
 
-from tiflow.client.calls.call_options import pool_options, retry_on_of
+<<<<<<< HEAD
+from tiflow.client import starting
+from tiflow.client.calls.call_options import pool_options
+from tiflow.client.connection import Connection
+=======
+>>>>>>> main
 from tiflow.errors import FailedPrecondition
-from tiflow.python.calls import call_with_retries
 from tiflow.python.runner import Arguments, Function, callable_of
+from tiflow.spec.options import SUBMIT, check_options
 
 
 class ClusterRunner:
     """Sends the calls of a client to its cluster. See `Runner`."""
 
-    def __init__(self, send: Callable[..., list[Any]]) -> None:
+    def __init__(self, client: Connection, send: Callable[..., list[Any]]) -> None:
+        self._client = client
         self._send = send
 
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return function.run_here(*args, **kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        sent, options = callable_of(function), pool_options(function.explicit_options)
-        if retry_on := retry_on_of(function.explicit_options):
-            sent = functools.partial(call_with_retries, sent, retry_on)
+        sent, options = callable_of(function), check_options(function.explicit_options, SUBMIT)
         if isinstance(calls, Sequence):
             return self._send(sent, options, calls)
         futures = []
@@ -38,10 +41,12 @@ class ClusterRunner:
         return futures
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        raise NotImplementedError
+        options = pool_options(function.explicit_options)
+        return starting.start_call(self._client, function.target, args, kwargs, options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
-        raise NotImplementedError
+        options = pool_options(function.explicit_options)
+        return starting.start_map(self._client, function.target, iterables, kwargs, options)
 
     def completed(
         self, futures: Sequence[standard.Future[Any]], timeout_s: float | None, *, needs_all: bool = False
@@ -55,4 +60,4 @@ class ClusterRunner:
         raise FailedPrecondition("only a workflow that runs on the cluster receives signals; start it with `start`")
 
     def put(self, value: object, project: str) -> Any:
-        raise NotImplementedError
+        return starting.put(self._client, value, project)

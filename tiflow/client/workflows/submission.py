@@ -11,16 +11,17 @@ from msgspec.structs import replace
 from tiflow.client import submission
 from tiflow.client.client import Client
 from tiflow.client.handle import JobHandle
-from tiflow.client.options import group_spec, in_project, job_spec
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, pickler, running, versions
 from tiflow.python.reducers import without_script_directory
+from tiflow.python.specs import group_spec
 from tiflow.replay import specs
 from tiflow.replay.data import Arguments, job_arguments
 from tiflow.sdk.workflow import Workflow
 from tiflow.spec.failures import describe
+from tiflow.spec.job_file import in_project, job_spec
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
 
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
@@ -56,10 +57,11 @@ def spec_of(
         work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
     modules = b"" if has_files else program.packed_modules(work.path)
-    version = hashlib.sha256(modules + classes.without_ids(work.pickled))
-    whole, stored = program.stored(code.encode(work.function, work.pickled, work.main, modules), upload)
+    pickled = b"".join(work.functions)
+    version = hashlib.sha256(modules + classes.without_ids(pickled))
+    whole, stored = program.stored(code.encode(work.function, pickled, work.main, modules), upload)
     attachments += stored
-    work = replace(work, pickled=b"", main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+    work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     work = replace(work, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
     if has_files:  # now, because the version is derived from them
@@ -80,7 +82,7 @@ def spec_of(
 
 def _recent_main(work: Python) -> bytes:
     """Pickling all definitions of a script takes longer than a short job. `work` has those that it names."""
-    return _dump_main(work.pickled, int(time.monotonic()))
+    return _dump_main(work.functions, int(time.monotonic()))
 
 
 @lru_cache(maxsize=16)

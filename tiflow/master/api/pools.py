@@ -17,6 +17,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Group, Job, job_state
 from tiflow.security.principal import Caller
+from tiflow.spec.model import DEFAULT_RETRY
 from tiflow.views.records import (
     PoolInfo,
 )
@@ -33,7 +34,7 @@ class PoolService:
         self._context.record_wait(request.waiter, uid)
         commands = []
         for number, group in enumerate(request.groups, request.number):
-            spec = replace(group, retry=group.retry.with_defaults(self._context.retry))
+            spec = replace(group, retry=group.retry.with_defaults(DEFAULT_RETRY))
             commands.append(await self._proposer.admit(AddGroup(uid, number, spec, drop)))
             drop = ()
         leader = self._context.leader

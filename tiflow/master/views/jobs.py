@@ -51,6 +51,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         revision=max([job.mod_revision, *[group.mod_revision for group in groups]]),
         labels=job.spec.labels,
         result_rows=job.result_rows,
+        is_map=job.spec.is_map,
     )
 
 
@@ -111,7 +112,7 @@ def first_that_fit(rows: list[tuple[int, ResultRow]]) -> list[tuple[int, ResultR
     """Return as many rows as fit into one message, at least one."""
     size = 0
     for count, (_, row) in enumerate(rows):
-        size += len(row.results)
+        size += len(row.results) + len(row.exception)
         if size > UPDATE_BYTES and count:
             return rows[:count]
     return rows
@@ -152,6 +153,7 @@ def ended_info(state: Tables, number: int, row: ResultRow) -> Ended:
         row=number,
         address=address,
         results=row.results,
+        exception=row.exception,
     )
 
 
