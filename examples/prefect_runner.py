@@ -22,6 +22,7 @@ import logging
 import threading
 import uuid
 from collections.abc import Iterable
+from concurrent.futures import Executor
 from functools import partial
 from typing import Any, Self, Unpack
 
@@ -52,7 +53,7 @@ class TiflowTaskRunner(TaskRunner):
         super().__init__()
         self._options, self._lock = options, threading.Lock()
         self._client: tiflow.Client | None = None
-        self._pool: tiflow.PoolExecutor | None = None
+        self._pool: Executor | None = None
 
     def duplicate(self) -> Self:
         return type(self)(**self._options)

@@ -12,7 +12,6 @@ Further arguments of `parallel_config` are `PoolOptions`.
 """
 
 import os
-from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
@@ -21,10 +20,11 @@ from weakref import WeakKeyDictionary
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
-from tiflow.client.calls.pool import PoolExecutor
+from tiflow.client.calls.executor import Executor
 from tiflow.client.client import Client
 from tiflow.client.connect import current_client
 from tiflow.client.submission import usable_slots
+from tiflow.python.runner import options_of
 from tiflow.spec.model import THREAD_VARIABLES
 
 
@@ -32,11 +32,11 @@ from tiflow.spec.model import THREAD_VARIABLES
 class _Run:
     client: Client
     options: dict[str, Any]
-    pool: PoolExecutor | None = None  #: once there is a call
+    pool: Executor | None = None  #: once there is a call
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """Runs the batches of each `joblib.Parallel` in a pool of the current cluster."""
+    """Runs the batches of each `joblib.Parallel` in an executor of the current cluster."""
 
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
@@ -73,11 +73,16 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             threads = {name: os.environ.get(name, "1") for name in THREAD_VARIABLES}
         return threads | dict(self._options.get("env") or {})
 
-    def submit(self, func: Callable[[], Any], callback: Any) -> Future[Any]:
+    def submit(self, func: Any, callback: Any) -> Future[Any]:
         run = self._runs[callback.parallel]
         try:
             run.pool = run.pool or run.client.executor(**run.options)
-            future = run.pool.submit(func)
+            future: Future[Any]
+            if any(options_of(function) for function, _, _ in func.items):  # they apply to each call, not to a batch
+                calls = [run.pool.submit(function, *args, **kwargs) for function, args, kwargs in func.items]
+                future = run.pool.submit(list, calls)
+            else:
+                future = run.pool.submit(func)
         except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
             (future := Future()).set_exception(error)
         future.add_done_callback(callback)
@@ -90,7 +95,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         for parallel, run in list(self._runs.items()):
             if run.pool is not None and getattr(parallel, "_aborting", True):
                 pool, run.pool = run.pool, None
-                pool._job.abort()
+                pool.abort()
 
     def terminate(self) -> None:
         for parallel, run in list(self._runs.items()):

@@ -26,8 +26,9 @@ import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import pooled
 from tests.support.work.pooled import notes, square
-from tiflow.client.calls.pool import FETCH_AHEAD, BrokenPool, PoolExecutor, TaskFailed
-from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
+from tiflow.client.calls.executor import FETCH_AHEAD, Executor
+from tiflow.client.calls.job import CallsJob
+from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls
 from tiflow.rpc import api
 from tiflow.spec.model import RetryPolicy
@@ -41,7 +42,7 @@ def client(cluster: Cluster) -> tiflow.Client:
 
 
 @pytest.fixture
-def pool(client: tiflow.Client) -> Iterator[PoolExecutor]:
+def pool(client: tiflow.Client) -> Iterator[Executor]:
     with client.executor() as pool:
         yield pool
 
@@ -54,7 +55,7 @@ def gate(tmp_path: Path) -> Iterator[Callable[[], None]]:
 
 
 @pytest.fixture
-def hold(pool: PoolExecutor, tmp_path: Path, gate: object) -> Callable[[str], futures.Future[str]]:
+def hold(pool: Executor, tmp_path: Path, gate: object) -> Callable[[str], futures.Future[str]]:
     """A function that submits a call, which runs until `gate` is called."""
     return lambda word: pool.submit(pooled.hold, str(tmp_path / "notes"), word, str(tmp_path / "gate"))
 
@@ -70,7 +71,7 @@ def fill(hold: Callable[[str], futures.Future[str]], tmp_path: Path) -> list[fut
 # Submitting.
 
 
-def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submission(pool: PoolExecutor):
+def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submission(pool: Executor):
     argument = [1]
     future = pool.submit(pooled.capture, argument)
     argument.append(2)
@@ -79,7 +80,7 @@ def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submissi
     assert pool.submit(pooled.pid).result(LONG_S) != pooled.pid()
 
 
-def test_functions_and_classes_that_cannot_be_imported_are_sent_with_the_call(pool: PoolExecutor):
+def test_functions_and_classes_that_cannot_be_imported_are_sent_with_the_call(pool: Executor):
     factor = 7
 
     class Local(Exception):
@@ -105,7 +106,7 @@ def test_many_calls_are_few_groups_and_their_results_are_dropped(client: tiflow.
         assert sum(pool.map(square, range(500))) == sum(i * i for i in range(500))
         pool.submit(square, 1).result(LONG_S)
         info = client.get(pool.id)
-        groups = int(info.groups[-1].name[1:])
+        groups = int(info.groups[-1].name.removeprefix("square-"))
 
         assert info.type == "pool"
         assert info.total == info.succeeded == 2_501
@@ -113,7 +114,7 @@ def test_many_calls_are_few_groups_and_their_results_are_dropped(client: tiflow.
         assert groups < 100
 
 
-def test_results_and_arguments_may_be_large(pool: PoolExecutor):
+def test_results_and_arguments_may_be_large(pool: Executor):
     sizes = [255, 256, 257, 100_000, 3_000_000]
 
     assert [len(value) for value in pool.map(pooled.blob, sizes)] == sizes
@@ -121,7 +122,7 @@ def test_results_and_arguments_may_be_large(pool: PoolExecutor):
     assert pool.submit(len, bytes(5_000_000)).result(LONG_S) == 5_000_000
 
 
-def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(pool: PoolExecutor):
+def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(pool: Executor):
     with pytest.raises(TypeError, match=r"cannot pickle '_thread\.lock'"):
         pool.submit(square, threading.Lock()).result(LONG_S)
     with pytest.raises(TypeError, match=r"cannot pickle '_thread\.lock'"):
@@ -133,7 +134,7 @@ def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(po
 # Exceptions.
 
 
-def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause(pool: PoolExecutor):
+def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause(pool: Executor):
     future = pool.submit(pooled.inverse, 0)
 
     with pytest.raises(ZeroDivisionError) as caught:
@@ -146,34 +147,34 @@ def test_an_exception_of_a_call_is_raised_with_the_remote_traceback_as_its_cause
     assert "calls.py" not in trace, "the frames of tiflow are removed"
 
 
-def test_an_exception_that_cannot_be_pickled_keeps_its_type(pool: PoolExecutor):
+def test_an_exception_that_cannot_be_pickled_keeps_its_type(pool: Executor):
     with pytest.raises(pooled.Heavy, match="holds a lock") as caught:
         pool.submit(pooled.heavy).result(LONG_S)
     assert "pooled.py" in str(caught.value.__cause__)
 
 
-def test_an_exception_with_other_constructor_parameters_keeps_its_type(pool: PoolExecutor):
+def test_an_exception_with_other_constructor_parameters_keeps_its_type(pool: Executor):
     with pytest.raises(pooled.Picky, match="one, other") as caught:
         pool.submit(pooled.picky).result(LONG_S)
     assert caught.value.other == "other"
 
 
-def test_a_call_that_exits_raises_system_exit(pool: PoolExecutor):
+def test_a_call_that_exits_raises_system_exit(pool: Executor):
     with pytest.raises(SystemExit):
         pool.submit(sys.exit, 3).result(LONG_S)
 
 
-def test_strings_have_the_same_hash_on_all_executors(pool: PoolExecutor):
+def test_strings_have_the_same_hash_on_all_executors(pool: Executor):
     """Otherwise work that is partitioned by hash(key) would be partitioned differently."""
     assert len(set(pool.map(hash, ["key"] * 20))) == 1
 
 
-def test_a_call_can_interrupt_itself(pool: PoolExecutor):
+def test_a_call_can_interrupt_itself(pool: Executor):
     with pytest.raises(KeyboardInterrupt):
         pool.submit(signal.raise_signal, signal.SIGINT).result(LONG_S)
 
 
-def test_processes_that_a_call_forks_can_be_terminated(pool: PoolExecutor):
+def test_processes_that_a_call_forks_can_be_terminated(pool: Executor):
     """Otherwise `multiprocessing.Pool` sometimes hangs."""
     assert pool.submit(pooled.end_at_once, 300).result(LONG_S / 2) == 300
 
@@ -212,19 +213,19 @@ def test_each_worker_process_is_initialized_once(client: tiflow.Client):
 
 def test_an_initializer_that_fails_breaks_the_pool(client: tiflow.Client):
     with client.executor(initializer=pooled.inverse, initargs=(0,)) as pool:
-        calls = [pool.submit(square, i) for i in range(5)]
-        for call in calls:
-            with pytest.raises(BrokenPool, match="the initializer of the pool failed: ZeroDivisionError"):
+        for call in pool._send(square, square, [((i,), {}) for i in range(5)], is_wanted=True):
+            with pytest.raises(futures.BrokenExecutor, match="the initializer failed: ZeroDivisionError"):
                 call.result(LONG_S)
-        with pytest.raises(BrokenPool):
+        eventually(lambda: pool._sender.refusal)
+        with pytest.raises(futures.BrokenExecutor):
             pool.submit(square, 2)
-    assert client.wait(pool.id, timeout_s=LONG_S).state == "canceled"
+    assert client.wait(pool.id, timeout_s=LONG_S).state == "failed"
 
 
 # Mapping.
 
 
-def test_map_keeps_the_order_and_accepts_several_iterables(pool: PoolExecutor):
+def test_map_keeps_the_order_and_accepts_several_iterables(pool: Executor):
     assert list(pool.map(pow, range(10), range(10))) == list(map(pow, range(10), range(10)))
     assert list(pool.map(pow, [2, 3, 4], [1])) == [2], "it ends with the shortest iterable"
     assert list(pool.map(square, [])) == []
@@ -246,7 +247,7 @@ def test_large_results_of_a_map_are_fetched_shortly_before_they_are_read(cluster
     assert [len(result) for result in results] == list(range(1_001, 1_020)), "they can be fetched after the shutdown"
 
 
-def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: PoolExecutor):
+def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: Executor):
     read = []
 
     def numbers() -> Iterator[int]:
@@ -262,7 +263,7 @@ def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: Poo
 
 
 def test_map_cancels_its_remaining_calls_at_its_timeout(
-    client, pool: PoolExecutor, tmp_path: Path, gate: Callable[[], None]
+    client, pool: Executor, tmp_path: Path, gate: Callable[[], None]
 ):
     file, opened = str(tmp_path / "notes"), str(tmp_path / "gate")
     results = pool.map(pooled.hold, [file] * 9, map(str, range(9)), [opened] * 9, timeout=0.5)
@@ -331,16 +332,15 @@ def test_a_running_call_is_canceled_only_by_force(pool, hold, gate, tmp_path: Pa
     first, second = fill(hold, tmp_path)
 
     assert not first.cancel()
-    assert not pool.cancel(first)
-    assert pool.cancel(first, force=True)
+    assert first.cancel(force=True)
 
-    with pytest.raises(CancelledError, match="the call was stopped while it ran"):
+    with pytest.raises(tiflow.Canceled, match="the call of hold was canceled"):
         first.result()
     eventually(lambda: "a-stopped" in notes(tmp_path / "notes"))
     assert pool.submit(square, 5).result(LONG_S) == 25, "its slot is free"
     gate()
     assert second.result(LONG_S) == "b", "the other call continues"
-    assert not pool.cancel(second, force=True), "it has ended"
+    assert not second.cancel(force=True), "it has ended"
     assert "b-stopped" not in notes(tmp_path / "notes")
     pool.shutdown()
     assert "Traceback" not in capfd.readouterr().err
@@ -361,18 +361,7 @@ def test_a_pool_refuses_calls_after_its_shutdown(client: tiflow.Client):
     with pytest.raises(RuntimeError):
         pool.map(square, [2])
     pool.shutdown()
-    with pytest.raises(NotFound):
-        client.get(pool.id)
-
-
-def test_a_pool_that_was_never_used_leaves_no_job(client: tiflow.Client):
-    with client.executor(id="unused") as pool:
-        assert client.get(pool.id).state == "waiting"
-        with pytest.raises(AlreadyExists):
-            client.executor(id="unused")
-
-    with pytest.raises(NotFound):
-        client.get("unused")
+    assert client.get(pool.id).state == "succeeded"
 
 
 def test_submitted_calls_finish_after_a_shutdown_that_does_not_wait(pool, hold, gate, tmp_path: Path):
@@ -402,20 +391,11 @@ def test_a_shutdown_can_cancel_waiting_calls(pool, hold, gate, tmp_path: Path, w
 
 def test_a_pool_without_references_ends(client: tiflow.Client):
     pool = client.executor()
-    id, future = pool.id, pool.submit(square, 6)
+    future = pool.submit(square, 6)
     del pool
 
     assert future.result(LONG_S) == 36
-    del future
-
-    def gone() -> bool:
-        try:
-            client.get(id)
-        except NotFound:
-            return True
-        return False
-
-    eventually(gone)
+    eventually(lambda: not future.job.is_active())
 
 
 # Futures, asyncio, threads and forks.
@@ -431,7 +411,7 @@ def test_waiting_for_a_future_can_time_out(pool, hold, tmp_path: Path):
     assert futures.wait([first], timeout=0.05).not_done == {first}
 
 
-async def test_pools_work_with_asyncio(pool: PoolExecutor):
+async def test_pools_work_with_asyncio(pool: Executor):
     loop = asyncio.get_running_loop()
 
     async with asyncio.timeout(LONG_S):
@@ -443,7 +423,7 @@ async def test_pools_work_with_asyncio(pool: PoolExecutor):
     assert values == [i * i for i in range(50)]
 
 
-def test_callbacks_may_submit_calls(pool: PoolExecutor):
+def test_callbacks_may_submit_calls(pool: Executor):
     results: list[futures.Future[int]] = []
     second = threading.Event()
 
@@ -464,7 +444,7 @@ with tiflow.connect(sys.argv[1]) as client, client.executor() as pool:
     future = pool.submit(abs, -2)
     if not (child := os.fork()):
         try:
-            with pytest.raises(tiflow.BrokenPool, match="belongs to the parent process"):
+            with pytest.raises(tiflow.TiflowError, match="belongs to the parent process"):
                 pool.submit(abs, 2)
             with pytest.raises(KeyboardInterrupt), pool:
                 raise KeyboardInterrupt
@@ -482,7 +462,7 @@ def test_a_forked_child_cannot_use_the_pool(cluster):
     assert subprocess.check_output(argv, env=env, text=True, timeout=LONG_S) == "0 2 3\n"
 
 
-def test_many_threads_may_submit_calls(pool: PoolExecutor):
+def test_many_threads_may_submit_calls(pool: Executor):
     def work(base: int) -> int:
         return sum(pool.submit(square, base + i).result(LONG_S) for i in range(20))
 
@@ -506,7 +486,7 @@ def interrupt_once(ready: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def test_an_interrupted_map_stops_its_calls_and_the_pool_still_works(pool: PoolExecutor, tmp_path: Path):
+def test_an_interrupted_map_stops_its_calls_and_the_pool_still_works(pool: Executor, tmp_path: Path):
     file = tmp_path / "notes"
     results = pool.map(pooled.hold, [str(file)] * 9, map(str, range(9)), [str(tmp_path / "never")] * 9)
     thread = interrupt_once(lambda: len(notes(file)) == 2)
@@ -556,22 +536,16 @@ def test_one_interrupt_ends_a_script_and_its_calls(cluster, client, popen, tmp_p
 # Broken pools and refused calls.
 
 
-@pytest.mark.parametrize("end", ["cancel", "delete"])
-def test_a_pool_whose_job_was_canceled_or_deleted_is_broken(client: tiflow.Client, tmp_path: Path, end: str):
+def test_calls_continue_in_a_new_job_after_their_job_was_canceled(client: tiflow.Client, tmp_path: Path):
     pool = client.executor()
     waiting = pool.submit(pooled.hold, str(tmp_path / "notes"), "a", str(tmp_path / "never"))
     eventually(lambda: notes(tmp_path / "notes"))
 
     client.cancel(pool.id)
-    with pytest.raises(BrokenPool, match=f"the job of the pool, {pool.id}, is Cancel"):
+    with pytest.raises(tiflow.Canceled, match=f"job {pool.id} is canceled"):
         waiting.result(LONG_S)
-    if end == "delete":
-        client.delete(pool.id)
-
-    with pytest.raises(BrokenPool):
-        pool.submit(square, 2)
+    assert pool.submit(square, 2).result(LONG_S) == 4
     pool.shutdown()
-    assert isinstance(waiting.exception(), futures.BrokenExecutor)
 
 
 def test_the_error_names_an_incompatible_version_of_cloudpickle(
@@ -721,7 +695,7 @@ def test_functions_are_pickled_by_name_if_possible():
     assert pickle.loads(calls.dumps(lambda x: x + 1))(1) == 2
 
 
-def test_a_call_uses_the_state_at_the_time_of_its_submission(pool: PoolExecutor):
+def test_a_call_uses_the_state_at_the_time_of_its_submission(pool: Executor):
     weights = [0]
     step = partial(pooled.first_plus, weights)
     learner = pooled.Learner()
@@ -734,13 +708,13 @@ def test_a_call_uses_the_state_at_the_time_of_its_submission(pool: PoolExecutor)
     assert [future.result(LONG_S) for future in learned] == [1, 2, 3, 4, 5]
 
 
-def test_equal_objects_do_not_share_the_changes_that_their_calls_make(pool: PoolExecutor):
+def test_equal_objects_do_not_share_the_changes_that_their_calls_make(pool: Executor):
     assert [future.result(LONG_S) for future in [pool.submit(pooled.Learner().learn, 1) for _ in range(20)]] == [
         1
     ] * 20
 
 
-def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Client, pool: PoolExecutor):
+def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Client, pool: Executor):
     def frames() -> Iterator[list[int]]:
         for frame[0] in range(3):
             yield frame
@@ -756,31 +730,30 @@ def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):
     assert list(client.map(learners.index, learners)) == [0, 1]
 
 
+def test_the_leader_confirms_a_repeated_cancellation(client: tiflow.Client):
+    with client.executor(selectors=["nowhere"]) as pool:
+        future: Any = pool.submit(abs, 1)
+        eventually(lambda: future.group and future.group.added.is_set())
+        client._masters.call(api.CancelTasks(future.job.uid, future.group.name, 0, 1))  # its reply is lost
+        was_canceled = future.cancel()
+        future.cancel(force=True)  # otherwise a failed test would hang
+    assert was_canceled
+
+
+def test_a_callback_that_exits_does_not_stop_other_calls(pool, hold, gate):
+    hold("a").add_done_callback(sys.exit)
+    last = hold("b")
+    gate()
+    assert (last.result(LONG_S), pool.submit(abs, -1).result(LONG_S)) == ("b", 1)
+
+
 def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(pool._job, "_mark_placed", lambda *_: None)  # the news is late
+    monkeypatch.setattr(CallsJob, "_mark_placed", lambda *_: None)  # the news is late
     future = hold("a")
     eventually(lambda: notes(tmp_path / "notes"))
     was_canceled = future.cancel()
     gate()
     assert (was_canceled, future.result(LONG_S)) == (False, "a")
-
-
-def test_the_leader_confirms_a_repeated_cancellation(client: tiflow.Client):
-    with client.executor(selectors=["nowhere"]) as pool:
-        future: Any = pool.submit(abs, 1)
-        eventually(lambda: future.group and future.group.added.is_set())
-        client._masters.call(api.CancelTasks(pool._job._uid, future.group.name, 0, 1))  # its reply is lost
-        was_canceled = future.cancel()
-        pool.cancel(future, force=True)  # otherwise a failed test would hang
-    assert (was_canceled, future.cancelled()) == (True, True)
-
-
-def test_a_callback_that_exits_breaks_the_pool_instead_of_hanging(pool, hold, gate):
-    hold("a").add_done_callback(sys.exit)
-    gate()
-    with pytest.raises(BrokenPool, match="SystemExit"):
-        eventually(lambda: not pool.submit(abs, 1).result(LONG_S))
-    pool._job._cancel_job()
 
 
 def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_path: Path):
@@ -809,7 +782,7 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
     ("name", "value", "words"),
     [("dice", random.Random(), "same random numbers"), ("dispatch_table", copyreg.dispatch_table, "copyreg use")],
 )
-def test_a_global_whose_copy_misleads_gets_a_warning(pool: PoolExecutor, monkeypatch, name: str, value, words: str):
+def test_a_global_whose_copy_misleads_gets_a_warning(pool: Executor, monkeypatch, name: str, value, words: str):
     main = vars(sys.modules["__main__"])
     monkeypatch.setitem(main, name, value)
 
@@ -817,7 +790,7 @@ def test_a_global_whose_copy_misleads_gets_a_warning(pool: PoolExecutor, monkeyp
         pool.submit(eval(f"lambda: bool({name})", main))
 
 
-def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client, pool: PoolExecutor, monkeypatch):
+def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client, pool: Executor, monkeypatch):
     main, dice = vars(sys.modules["__main__"]), random.Random()
     monkeypatch.setitem(main, "DICE", {"a": [dice]})
 
@@ -848,12 +821,13 @@ def test_an_enum_that_would_get_other_values_is_refused():
 
 async def test_asyncio_cancels_without_waiting_for_the_leader(client: tiflow.Client, monkeypatch):
     with client.executor(selectors=["nowhere"]) as pool:
-        monkeypatch.setattr(pool._job, "cancel_waiting", lambda futures: [])
+        monkeypatch.setattr(CallsJob, "cancel_waiting", None)
         future = pool.submit(abs, 1)
+        eventually(lambda: future.group)
         asyncio.wrap_future(future).cancel()
         await asyncio.sleep(0)
         was_canceled = future.cancelled()
-        pool.cancel(future, force=True)
+        future.cancel(force=True)
     assert was_canceled
 
 

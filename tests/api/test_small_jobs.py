@@ -8,7 +8,7 @@ import pytest
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
-from tiflow.client.calls import pool_job
+from tiflow.client.calls import job as calls_job
 
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """
@@ -48,7 +48,7 @@ def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
 
 
 def test_a_pool_that_was_full_continues(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(pool_job, "GROUPS_MAX", 1)
+    monkeypatch.setattr(calls_job, "GROUPS_MAX", 1)
     pool = cluster.client().executor()
     try:
         assert [pool.submit(operator.neg, number).result(30) for number in range(3)] == [0, -1, -2]

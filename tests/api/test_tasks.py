@@ -1,9 +1,11 @@
 """`tiflow.task`, `tiflow.connect` and what is built on them."""
 
 import asyncio
+import functools
 import inspect
 import os
 import pty
+import socket
 import subprocess
 import sys
 import threading
@@ -18,9 +20,10 @@ import pytest
 
 import tiflow
 import tiflow.joblib
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import add, add_inside, fail
-from tiflow.client.calls import pools
+from tiflow.client.calls import job as calls_job
+from tiflow.client.shipping.refs import Handle
 
 LONG_S = 60 * SLOWDOWN
 sleep = tiflow.task(time.sleep)
@@ -71,11 +74,70 @@ def test_futures_and_handles_pass_between_functions_with_different_options(conne
         add.map([1, 2], [1])
 
 
-def test_a_map_that_fails_stops_its_calls(connected: tiflow.Client):
-    with pytest.raises(ValueError, match="shorter"):
-        tiflow.task(lambda seconds, _: time.sleep(seconds)).map(iter([600, 600]), [0])
+@pytest.mark.tier(2)
+def test_call_options_share_a_job_and_travel_with_their_task(connected: tiflow.Client):
+    futures = [add.options(timeout=600 - number).submit(number) for number in range(20)]
+    refused = add.options(secrets={"A": "default/missing"}).submit(1)
+    assert tiflow.gather(futures, "1m") == list(range(20))
+    assert isinstance(refused.exception("1m"), tiflow.TiflowError)
+    assert {future.job for future in futures} == {refused.job}
+    assert add.submit(2).result("1m") == 2
 
-    eventually(lambda: not any(job._open_futures() for job in connected._calls._jobs))
+    color = tiflow.task(os.getenv, env={"COLOR": "red"})
+    with connected.executor() as executor:
+        assert executor.submit(functools.partial(color, "COLOR")).result(LONG_S) == "red"
+        assert list(executor.map(tiflow.task(color), ["COLOR"])) == ["red"]
+    names = {"function": 1, "fn": 2, "self": 3, "args": 4}
+    assert tiflow.task("builtins:dict").submit(**names).result(LONG_S) == names
+
+
+@pytest.mark.tier(2)
+def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.Client):
+    rows = tiflow.task(lambda: [1, 2, 3]).submit()
+    rows.result(LONG_S).clear()
+    job = add.start(4)
+
+    assert tiflow.gather([tiflow.task(sum).submit(rows), job, add.submit(job, 1)], "1m") == [6, 4, 5]
+
+
+@pytest.mark.tier(2)
+def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(calls_job, "KEPT_GROUPS_MAX", 2)
+    futures = tiflow.task(divmod, concurrency=1).map([1] * 8, [0, 1] * 4)
+    tiflow.gather(futures, LONG_S, return_exceptions=True)
+    eventually(lambda: not futures[0].job.is_active())
+
+    jobs = [connected.job(id).info() for id in dict.fromkeys(future.job.id for future in futures)]
+    assert [job.id.partition("-")[0] for job in jobs] == ["divmod"] * 3
+    assert [sum(group.failed for group in job.groups) for job in jobs] == [2, 2, 0]
+
+
+def test_submit_does_not_wait_for_a_cluster_that_does_not_answer():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        client = tiflow.connect(f"127.0.0.1:{silent.getsockname()[1]}", timeout=3_600)
+        futures = tiflow.task(len).map([b"", bytes(9 << 20)])
+        assert not any(future.done() for future in futures)
+        client.close(cancel=True)
+    assert all(future.cancelled() for future in futures)
+
+
+@pytest.mark.tier(2)
+def test_mypy_checks_the_arguments_and_results_of_tasks():
+    program = """
+import tiflow
+@tiflow.task(retries=1)
+def square(x: int) -> int: ...
+@tiflow.task
+async def text(x: int) -> str: ...
+words: list[str] = tiflow.gather([text.submit(square.submit(1).as_arg())])
+square.submit("text")  # type: ignore[arg-type]
+square.start("text")  # type: ignore[arg-type]
+wrong: str = square.options(retries=2).submit(1).result()  # type: ignore[assignment]
+"""
+    argv = [sys.executable, "-m", "mypy", "--disable-error-code=empty-body", "--warn-unused-ignores", "-c", program]
+    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stdout
 
 
 def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Client):
@@ -142,12 +204,11 @@ def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Client,
     connected.close()
 
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("tiflow: 2 calls failed, and nothing has read the error; for example ValueError: invalid")
+    assert line.startswith("tiflow: 2 task exceptions were never retrieved; for example ValueError: invalid")
 
 
 def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Client, capsys: pytest.CaptureFixture[str]):
-    pool = connected.executor(resources={"gpu": 1})
-    pool._job._renew_s = 0.1
+    pool = connected.executor(resources={"gpu": 1}, client_ttl_s=4)
     pool.submit(abs, 1)
     try:
         eventually(lambda: "gpu=1" in capsys.readouterr().err)
@@ -168,7 +229,7 @@ def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connecte
     assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
     connected.close(cancel=True)
 
-    assert large.outcome is None
+    assert not isinstance(large.outcome, Handle)
     assert len(large.result(0)) == 5 << 20
 
 
@@ -213,19 +274,6 @@ with tiflow.connect(), tiflow.connect() as client, client.executor() as pool:
     assert (tmp_path / "touched").exists()
 
 
-def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(pools, "POOLS_MAX", 1)
-    futures = [add.options(priority=number).submit(number) for number in range(3)]
-    assert tiflow.gather(futures, LONG_S) == [0, 1, 2]
-    eventually(lambda: sum(not job.ended for job in connected.list()) == 1)
-
-    slow = sleep.submit(600)
-    connected.cancel(slow.job.id)
-    assert isinstance(slow.exception(LONG_S), tiflow.BrokenPool | tiflow.TaskFailed)
-    eventually(lambda: slow.job._over)
-    assert sleep.submit(0).result(LONG_S) is None
-
-
 @pytest.mark.tier(2)
 def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
     with joblib.parallel_config(backend="tiflow", priority=70), joblib.Parallel() as parallel:
@@ -248,7 +296,7 @@ def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected:
         results = begin(1_000)
     connected.close()
 
-    with pytest.raises(RuntimeError, match="after shutdown"):
+    with pytest.raises(tiflow.TiflowError, match="is closed"):
         list(results)
 
 

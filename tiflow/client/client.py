@@ -37,8 +37,8 @@ from tiflow.views.records import Deployment, JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client import starting, submission
-    from tiflow.client.calls.pool import PoolExecutor
-    from tiflow.client.calls.pools import Pools
+    from tiflow.client.calls.executor import Executor
+    from tiflow.client.calls.runner import ClusterRunner
     from tiflow.client.shipping import ship as shipping
     from tiflow.client.shipping.refs import Handle
     from tiflow.client.shipping.uploads import Upload
@@ -87,15 +87,18 @@ class Client(JobMethods):
             self._new_upload,
         )
 
-    def _new_calls(self) -> "Pools":
-        from tiflow.client.calls.pools import Pools
+    def _new_calls(self) -> "ClusterRunner":
+        from tiflow.client.calls.runner import ClusterRunner
 
-        return Pools(self, self._new_pool)
+        return ClusterRunner(self)
 
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
 
-        notebook.show_calls(f"cluster {','.join(self._masters.addresses)}", self._calls)
+        sender = self._calls.sender
+        notebook.show_calls(
+            f"cluster {','.join(self._masters.addresses)}", sender.tally, sender.is_silent, self._calls.is_closed
+        )
 
     def submit(
         self,
@@ -449,32 +452,32 @@ class Client(JobMethods):
         group = replace(group, selectors=(*group.selectors, advertised(type)))
         return self.submit(job_spec((group,), given, open=True), project=given.get("project", ""))
 
-    def executor(self, **options: Any) -> "PoolExecutor":
-        """Return a `concurrent.futures.Executor` that runs its calls on the cluster.
+    def executor(
+        self,
+        max_workers: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        **options: Any,
+    ) -> "Executor":
+        """Return a `concurrent.futures.Executor` that runs its calls on the cluster. It ends with this client.
 
         Example::
 
-            with client.executor() as pool:
-                print(list(pool.map(len, ["a", "bb"])))
+            with client.executor() as executor:
+                print(list(executor.map(len, ["a", "bb"])))
 
         Args:
-            options: See `Options`.
+            max_workers: Maximum number of calls that run at the same time; unlimited by default.
+            initializer: Function that each worker process calls before its first call.
+            initargs: Arguments of `initializer`.
+            options: See `Options`. The options of a task win over these.
 
         Raises:
-            InvalidArgument: An option is invalid. The message names the option, its value and the remedy.
-            AlreadyExists: Another job has the same id.
-            FailedPrecondition: No executor runs the same minor version of Python.
+            InvalidArgument: An option is invalid. The errors of the cluster are raised by the futures.
         """
-        return self._calls.executor(**options)
+        from tiflow.client.calls.executor import Executor
 
-    def _new_pool(self, **options: Any) -> "PoolExecutor":
-        if options.get("project") is None and (project := self._project_for(options)):
-            options["project"] = project
-        from tiflow.client.calls.pool import PoolExecutor
-
-        return PoolExecutor(
-            self._masters, self._executors, self._blobs, ids.new_id(self._rng, self._clock.now_ms()), **options
-        )
+        return Executor(self._calls, max_workers, initializer, initargs, **options)
 
     def job(self, id: str, *, uid: int | None = None) -> Job[Any]:
         """Return the job of the current project that has this id now, or with `PROJECT:ID` a job of any project.

@@ -34,7 +34,6 @@ from tiflow.security.tls import Tls
 from tiflow.security.tokens import find_saved_ca
 
 if TYPE_CHECKING:  # most commands do not need them
-    from tiflow.client.calls.pools import Pools
     from tiflow.client.local_cluster import LocalCluster
     from tiflow.client.shipping.blobs import Blobs
     from tiflow.client.shipping.uploads import Upload
@@ -115,7 +114,7 @@ class Connection:
         self._named: dict[str, Any] = {}  #: the arguments of `connect` that a nested `connect()` inherits
         self._local: LocalCluster | None = None  #: the cluster that stops with this connection
         self._own_blobs: Blobs | None = None
-        self._own_calls: Pools | None = None
+        self._own_calls: Any = None
         self._lock = threading.RLock()
         self._pid, self._task = os.getpid(), own_task()
         self._blocks = 0  #: open `with` blocks
@@ -127,7 +126,7 @@ class Connection:
         """Create the sub-clients."""
         raise NotImplementedError
 
-    def _new_calls(self) -> "Pools":
+    def _new_calls(self) -> Any:
         raise NotImplementedError
 
     @property
@@ -145,7 +144,7 @@ class Connection:
         return Upload(self._blobs, project, dry_run=dry_run)
 
     @property
-    def _calls(self) -> "Pools":
+    def _calls(self) -> Any:
         """The calls that this process has submitted through this connection."""
         with self._lock:
             if self._own_calls is None:
@@ -164,6 +163,8 @@ class Connection:
 
     def _leave_work_to_parent(self) -> None:
         self._lock = threading.RLock()
+        if self._own_calls is not None:
+            self._own_calls.detach()
         self._own_calls = self._local = None
         self._job_waiter = JobWaiter(self._masters)
 

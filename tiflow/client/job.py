@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from msgspec import json
 from msgspec.structs import asdict, replace
@@ -24,7 +24,7 @@ from tiflow.client.job_results import JobReader, Results
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.results import Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from tiflow.python.future import Future
+from tiflow.python.future import Future, HasFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
@@ -53,7 +53,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 @dataclass(frozen=True)
-class Job(Generic[R_co]):
+class Job(HasFuture[R_co]):
     """Work that the cluster owns, as `start` and `Client.job` return it. Thread-safe.
 
     The object is bound to one job. If that job is deleted, all methods raise NotFound, even if a newer job has the

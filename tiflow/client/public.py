@@ -1,7 +1,5 @@
 """The public names of `tiflow`, which loads this module when one of them is first used."""
 
-from tiflow.client.calls.pool import PoolExecutor as PoolExecutor
-from tiflow.client.calls.pool_job import BrokenPool as BrokenPool
 from tiflow.client.client import Client as Client
 from tiflow.client.connect import connect as connect
 from tiflow.client.connect import put as put

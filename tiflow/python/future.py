@@ -3,9 +3,30 @@
 from collections.abc import Generator
 from concurrent import futures as standard
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
+
+from tiflow.base.values import duration_ms
+from tiflow.spec.steps import WAIT_MS_MAX
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+def seconds_of(timeout: Any) -> float | None:
+    """Convert the timeout of a wait: None, seconds, a string or a timedelta. Raises InvalidArgument."""
+    if timeout is None:
+        return None
+    if isinstance(timeout, int | float) and timeout <= 0:  # what is left of a time limit may be negative
+        return 0
+    return duration_ms(timeout, "timeout", 0, WAIT_MS_MAX) / 1_000
+
+
+class HasFuture(Generic[T_co]):
+    """The base class of jobs, which count as futures in waits and among the arguments of calls."""
+
+    def as_future(self) -> standard.Future[Any]:
+        """Return a new future of the result. Canceling that future only ends the wait."""
+        raise NotImplementedError
 
 
 class Future(standard.Future[T]):

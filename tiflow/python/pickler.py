@@ -21,6 +21,7 @@ import cloudpickle
 from msgspec import msgpack
 
 from tiflow.python import packing, reducers, script, singletons
+from tiflow.python.future import HasFuture
 from tiflow.python.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
 
@@ -32,7 +33,7 @@ DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for 
 _LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
-_INPUTS = (packing.Reference, Future)
+_INPUTS = (packing.Reference, HasFuture, Future)
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
 _DASK_SHUFFLE = (

@@ -16,7 +16,7 @@ def current_runner() -> Runner:
         return runner
     from tiflow.client.connect import current_client  # most worker processes never need the client
 
-    return current_client()._calls.runner
+    return current_client()._calls  # type: ignore[no-any-return]
 
 
 def replay_runner() -> Runner | None:

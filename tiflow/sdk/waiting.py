@@ -1,103 +1,171 @@
-"""Waits for many futures, with a progress bar."""
+"""`gather`, `wait` and `as_completed`, for futures and jobs, in scripts and in workflows."""
 
 import sys
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from concurrent import futures as standard
-from concurrent.futures import Future
-from contextlib import closing
-from typing import Any, TypeVar, cast, overload
+from contextlib import closing, suppress
+from datetime import timedelta
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
-from tiflow.client.display.progress_bar import ProgressBar, hidden
-from tiflow.python import running
-from tiflow.replay import futures as steps
+from tiflow.errors import Canceled
+from tiflow.python.future import HasFuture, seconds_of
+from tiflow.python.runner import workflow_runner
 
 T = TypeVar("T")
+Waitable: TypeAlias = standard.Future[T] | HasFuture[T]
+W = TypeVar("W", bound=Waitable[Any])
+Timeout: TypeAlias = float | str | timedelta | None
+
+_CONDITIONS = (standard.ALL_COMPLETED, standard.FIRST_COMPLETED, standard.FIRST_EXCEPTION)
+
+
+class Waited(NamedTuple, Generic[W]):
+    """What `wait` returns."""
+
+    done: set[W]
+    not_done: set[W]
 
 
 def as_completed(
-    futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False
-) -> Generator[Future[T], None, None]:
-    """Yield each future once, when it is done, like `concurrent.futures.as_completed`.
+    futures: Iterable[W], timeout: Timeout = None, *, progress: bool = False
+) -> Generator[W, None, None]:
+    """Yield each future or job once, when it is done.
 
     Args:
-        futures: The futures.
-        timeout: Time limit in seconds for all of them, after which TimeoutError is raised.
+        futures: Futures and jobs.
+        timeout: Time limit for all of them: seconds, a string such as ``"30s"``, or a timedelta.
         progress: Show a progress bar in a notebook, or on stderr if that is a terminal.
-    """
-    if running.job is not None:
-        yield from cast("Any", steps.as_completed(futures, timeout))
-        return
-    from tiflow.client.display import notebook  # not in worker processes
 
-    waiting = set(_checked(futures))
-    total, failed, ended = len(waiting), 0, standard.as_completed(waiting, timeout)
-    table = notebook.show_futures(waiting) if progress and waiting and notebook.is_active() else None
-    del waiting  # so that each result is freed when the caller is done with it
+    Raises:
+        TimeoutError: The time is up. The calls and jobs continue.
+    """
+    with closing(_completed(_checked(futures), timeout, progress=progress)) as ended:
+        del futures  # so that each result is freed when the caller is done with it
+        for one, _ in ended:
+            yield one
+
+
+def wait(futures: Iterable[W], timeout: Timeout = None, return_when: str = standard.ALL_COMPLETED) -> Waited[W]:
+    """Wait for futures and jobs like `concurrent.futures.wait`, and return the sets `done` and `not_done`.
+
+    `timeout` is as for `as_completed`, but raises no error.
+    """
+    if return_when not in _CONDITIONS:
+        raise ValueError(f"return_when = {return_when!r}: must be one of {', '.join(_CONDITIONS)}")
+    wanted, done = _checked(futures), set[W]()
+    needs_all = timeout is None and return_when == standard.ALL_COMPLETED
+    with suppress(TimeoutError), closing(_completed(wanted, timeout, needs_all=needs_all)) as ended:
+        for one, future in ended:
+            done.add(one)
+            if return_when == standard.FIRST_COMPLETED:
+                break
+            if return_when == standard.FIRST_EXCEPTION and not future.cancelled() and _has_failed(future):
+                break
+    if workflow_runner.get() is None:  # a replay could not repeat this
+        done.update(one for one in wanted if isinstance(one, standard.Future) and one.done())
+    return Waited(done, set(wanted) - done)
+
+
+@overload
+def gather(futures: Iterable[Waitable[T]], timeout: Timeout = None, *, progress: bool = False) -> list[T]: ...
+@overload
+def gather(
+    futures: Iterable[Waitable[T]], timeout: Timeout = None, *, progress: bool = False, return_exceptions: bool
+) -> list[T | BaseException]: ...
+def gather(
+    futures: Iterable[Waitable[T]],
+    timeout: Timeout = None,
+    *,
+    progress: bool = False,
+    return_exceptions: bool = False,
+) -> list[Any]:
+    """Return the results of futures and jobs, in order.
+
+    The first exception is raised, unless `return_exceptions` puts it into the list. A script gets it at once, and a
+    workflow when all steps have ended. The other arguments are as for `as_completed`. In a coroutine, use
+    ``await asyncio.gather(*futures)``.
+    """
+    ordered, outcomes = _checked(futures), {}
+    fails_early = workflow_runner.get() is None and not return_exceptions
+    with closing(_completed(ordered, timeout, progress=progress, needs_all=True)) as ended:
+        for one, future in ended:
+            error = Canceled("the call was canceled") if future.cancelled() else future.exception()
+            if error is not None and fails_early:
+                raise error
+            outcomes[one] = future, error
+    results = []
+    for one in ordered:
+        future, error = outcomes[one]
+        if error is not None and not return_exceptions:
+            raise error
+        results.append(future.result() if error is None else error)
+    return results
+
+
+def _completed(
+    wanted: list[Any], timeout: Timeout, *, progress: bool = False, needs_all: bool = False
+) -> Generator[tuple[Any, standard.Future[Any]], None, None]:
+    """Yield each of the futures and jobs with its future, when it is done."""
+    timeout_s, replay = seconds_of(timeout), workflow_runner.get()
+    left = {one.as_future() if isinstance(one, HasFuture) else one: one for one in dict.fromkeys(wanted)}
+    del wanted
+    if replay is not None:
+        ended = replay.completed(list(left), timeout_s, needs_all=needs_all)
+    else:
+        ended = standard.as_completed(left, timeout_s)
+        if progress and left:
+            ended = _with_progress(ended, list(left))
+    try:
+        for future in ended:
+            yield left.pop(future), future
+    finally:
+        for future, one in left.items():
+            if future is not one:  # this ends the wait for a job, and not the job
+                future.cancel()
+
+
+def _with_progress(
+    ended: Iterator[standard.Future[Any]], futures: list[standard.Future[Any]]
+) -> Iterator[standard.Future[Any]]:
+    from tiflow.client.display import notebook  # worker processes do not load the client
+    from tiflow.client.display.progress_bar import ProgressBar, hidden
+
+    total, failed = len(futures), 0
+    table = notebook.show_futures(futures) if notebook.is_active() else None
+    del futures
     if table is not None:
         try:
             yield from ended
         finally:
             table.update()  # while the cell runs, so that a saved notebook has the last counts
         return
-    if not (progress and sys.stderr is not None and sys.stderr.isatty()):
+    if sys.stderr is None or not sys.stderr.isatty():
         yield from ended
         return
     with ProgressBar() as bar:
         bar.show(0, total, f"0 of {total} calls")
         for count, future in enumerate(ended, 1):
-            failed += future.cancelled() or Future.exception(future) is not None
-            bar.show(count, total, f"{count} of {total} calls" + f", {failed} failed" * bool(failed))
+            failed += future.cancelled() or _has_failed(future)
+            text = f"{count} of {total} calls"
+            if failed:
+                text += f", {failed} failed"
+            bar.show(count, total, text)
             with hidden():  # the caller may print
                 yield future
 
 
-def wait(
-    futures: Iterable[Future[T]], timeout: float | None = None, return_when: str = standard.ALL_COMPLETED
-) -> "standard._base.DoneAndNotDoneFutures[T]":
-    """Wait for futures like `concurrent.futures.wait`, also in a durable job."""
-    if running.job is not None:
-        return cast("standard._base.DoneAndNotDoneFutures[T]", steps.wait(futures, timeout, return_when))
-    return standard.wait(futures, timeout, return_when)
+def _has_failed(future: standard.Future[Any]) -> bool:
+    """In a script, this does not count as retrieving the exception."""
+    if workflow_runner.get() is not None:
+        return future.exception() is not None
+    return standard.Future.exception(future) is not None
 
 
-@overload
-def gather(futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False) -> list[T]: ...
-@overload
-def gather(
-    futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False, return_exceptions: bool
-) -> list[T | BaseException]: ...
-def gather(
-    futures: Iterable[Future[T]],
-    timeout: float | None = None,
-    *,
-    progress: bool = False,
-    return_exceptions: bool = False,
-) -> list[Any]:
-    """Return the results of the futures, in order. As soon as one has failed, its exception is raised, unless
-    `return_exceptions` puts it into the list.
-
-    The other arguments are those of `as_completed`. In a coroutine, use `await asyncio.gather(*futures)`.
-    """
-    if running.job is not None:
-        return steps.gather(futures, timeout, return_exceptions=return_exceptions)
-    ordered = _checked(futures)
-    with closing(as_completed(ordered, timeout, progress=progress)) as ended:
-        for future in ended:
-            if not return_exceptions:
-                future.result()
-    return [_outcome(future) for future in ordered]
-
-
-def _outcome(future: Future[T]) -> T | BaseException:
-    error = standard.CancelledError() if future.cancelled() else future.exception()
-    return future.result() if error is None else error
-
-
-def _checked(futures: Iterable[Future[T]]) -> list[Future[T]]:
-    if isinstance(futures, Future):
-        raise TypeError("expected a list of futures, got one future; use future.result()")
+def _checked(futures: Iterable[W]) -> list[W]:
+    if isinstance(futures, standard.Future | HasFuture):
+        raise TypeError("expected a list of futures or jobs, got a single one; use its method result()")
     found = list(futures)
     for one in found:
-        if not isinstance(one, Future):
-            raise TypeError(f"expected futures, got {one!r:.80}; get them from `submit` or `map` of a task")
+        if not isinstance(one, standard.Future | HasFuture):
+            raise TypeError(f"expected futures or jobs, got {one!r:.80}; get them from `submit`, `map` or `start`")
     return found

@@ -9,7 +9,7 @@ import re
 import sys
 import unittest
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import BrokenExecutor, Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster
-from tiflow.client.calls.pool import PoolExecutor
+from tiflow.client.calls.executor import Executor
 
 DIRECTORY = REPOSITORY / ".tools" / "cpython"
 if not (DIRECTORY / "test_concurrent_futures.py").exists() and not os.environ.get("CI"):
@@ -65,7 +65,7 @@ SKIPPED = {
 class OnPool(cpython.ExecutorMixin):  # type: ignore[misc]
     client: tiflow.Client
 
-    def executor_type(self, max_workers: int | None = None, mp_context: None = None, **options: Any) -> PoolExecutor:
+    def executor_type(self, max_workers: int | None = None, mp_context: None = None, **options: Any) -> Executor:
         return self.client.executor(max_workers=max_workers, **options)
 
     def get_context(self) -> None:
@@ -100,7 +100,12 @@ def results() -> Iterator[dict[str, Future[unittest.TestResult]]]:
         ThreadPoolExecutor(PARALLEL) as threads,
     ):
         OnPool.client = cluster.client()
-        patch.setattr(PoolExecutor, "_broken", property(lambda pool: pool._job._broken), raising=False)
+        patch.setattr(
+            Executor,
+            "_broken",
+            property(lambda pool: isinstance(pool._sender.refusal, BrokenExecutor)),
+            raising=False,
+        )
         yield {case.id(): threads.submit(case.run) for case in CASES if case._testMethodName not in SKIPPED}
 
 

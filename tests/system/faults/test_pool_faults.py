@@ -16,8 +16,7 @@ import tiflow
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
 from tests.support.work.pooled import notes, slow_square
-from tiflow.client.calls.pool import BrokenPool, TaskFailed
-from tiflow.errors import NotFound
+from tiflow.errors import TaskFailed
 
 WORK = [str(Path(marks.__file__).parent)]
 CONFIG = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
@@ -85,6 +84,7 @@ import os, sys, tiflow
 from tests.support.work import pooled
 pool = tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"]).executor(id="orphan", client_ttl_s=2)
 futures = [pool.submit(pooled.hold, sys.argv[1], str(number), "/nonexistent") for number in range(10)]
+pool.id  # waits until the job exists
 print("submitted", flush=True)
 futures[0].result()
 """
@@ -134,7 +134,7 @@ def test_the_pool_of_a_client_that_was_paused_for_too_long_is_broken(
     _, errors = process.communicate(timeout=LONG_S)
     assert process.returncode == 1
     error = errors.splitlines()[-1]  # calls that were not sent before have another error
-    assert re.search(r"BrokenPool: .*orphan.* is failed.*: no request for 2000 ms", error), error
+    assert re.search(r"job orphan has failed: .*no request for 2000 ms", error), error
 
 
 # Results.
@@ -178,7 +178,7 @@ def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
         delayed.may_fetch.set()
         outcomes = [future.exception(LONG_S) for future in futures]
 
-        assert any(isinstance(error, TaskFailed | BrokenPool) for error in outcomes)
+        assert any(isinstance(error, TaskFailed | tiflow.TiflowError) for error in outcomes)
     results = list(job.results(outcomes=True))
     lost = [result for result in results if result.state == "failed"]
     assert lost
@@ -265,12 +265,9 @@ def test_a_pool_deletes_results_while_it_is_still_open(new_cluster: NewCluster):
             assert len(pool.submit(pooled.blob, 2_000).result(LONG_S)) == 2_000
         pool.submit(pooled.square, 1).result(LONG_S)
         eventually(lambda: len(kept_by(cluster, "e1")) < 3)
-        job = pool.id
-    with pytest.raises(NotFound):
-        cluster.client().get(job)
-    eventually(lambda: not list((cluster.data_dir("e1") / "results").iterdir()))
+    eventually(lambda: not kept_by(cluster, "e1"))
 
 
 def test_a_pool_needs_a_master(new_cluster: NewCluster):
     with pytest.raises(tiflow.errors.Unavailable, match="no master answered"):
-        tiflow.connect("127.0.0.1:9", timeout=0.5).executor()
+        tiflow.connect("127.0.0.1:9", timeout=0.5).executor().submit(abs, 1).result(LONG_S)

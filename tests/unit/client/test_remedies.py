@@ -7,7 +7,7 @@ import pytest
 from tiflow.spec.env_option import parse_env
 
 from tiflow.client import options
-from tiflow.client.calls.pool_output import ShownOutput
+from tiflow.client.calls.output import ShownOutput
 from tiflow.client.display import progress
 from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.package_files import read_package_files

@@ -1,4 +1,4 @@
-"""Shows jobs, connections, pools and futures in a notebook, as tables that update themselves.
+"""Shows jobs, connections, executors and futures in a notebook, as tables that update themselves.
 
 A table is plain HTML without colors or scripts, so it needs no extension and fits each theme. No cell waits for the
 cluster: only the table of a job asks the masters, in its own thread.
@@ -11,17 +11,13 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from html import escape
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from tiflow import errors
-from tiflow.client.calls.tally import ROWS_MAX, Row, Tally
+from tiflow.client.display.tally import ROWS_MAX, Row, Tally
 from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.spec.failures import describe
 from tiflow.views.records import JobInfo
-
-if TYPE_CHECKING:
-    from tiflow.client.calls.pool_job import PoolJob
-    from tiflow.client.calls.pools import Pools
 
 REFRESH_S = 0.5
 LIVE_MAX = 16  #: tables that are updated, each by a thread; a further one stops the oldest
@@ -60,40 +56,25 @@ def show_job(id: str, info: Callable[[], JobInfo]) -> None:
     _Display(read, last)
 
 
-def show_calls(title: str, calls: "Pools") -> None:
+def show_calls(title: str, tally: Tally, is_silent: Callable[[], bool], is_closed: Callable[[], bool]) -> "_Display":
     def read() -> Table:
-        is_closed = calls._is_closed and all(row.ended == row.total for row in calls._tally.rows())
-        with calls._lock:
-            notes = _silence(calls._jobs)
-        return Table(title + ", closed" * is_closed, calls._tally.rows(), notes, is_closed)
+        was_closed, rows = is_closed(), tally.rows()
+        notes = ["no master answers"] if is_silent() else []
+        if not was_closed or any(row.ended < row.total for row in rows):
+            return Table(title, rows, notes)
+        return Table(title and f"{title}, closed", rows, notes, is_final=True)
 
-    _Display(read, Table(title, calls._tally.rows()))  # another thread may have the lock and wait for a leader
-
-
-def show_pool(job: "PoolJob") -> None:
-    """This does not refer to the pool itself, which ends when the program no longer has it."""
-
-    def read() -> Table:
-        is_over, rows = job._over, job.tally.rows()
-        is_over &= all(row.ended == row.total for row in rows)
-        return Table(f"pool {job.id}{', ended' * is_over}", rows, [job._broken, *_silence([job])], is_over)
-
-    _Display(read, read())
-
-
-def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
-    def read() -> Table:
-        rows = tally.rows()
-        return Table("", rows, _silence(jobs), all(row.ended == row.total for row in rows))
-
-    tally, jobs = Tally(futures := list(futures)), {one.job for one in futures if hasattr(one, "job")}
     return _Display(read, read())
 
 
-def _silence(jobs: Iterable["PoolJob"]) -> list[str]:
-    now_s = time.monotonic()
-    is_silent = any(not job._over and now_s - job._last_answer_s > job._renew_s + 5 for job in jobs)
-    return ["no master answers"] * is_silent
+def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
+    futures = list(futures)
+    queues = {one.queue for one in futures if hasattr(one, "queue")}
+
+    def is_silent() -> bool:
+        return any(job.is_silent() for queue in queues for job in queue.jobs)
+
+    return show_calls("", Tally(futures), is_silent, lambda: True)
 
 
 def _job_table(job: JobInfo) -> Table:

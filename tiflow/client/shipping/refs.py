@@ -51,6 +51,10 @@ class Handle(packing.Reference, Generic[T]):
         value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project))
         return value
 
+    def read_outcome(self) -> bytes:
+        """Fetch the encoded outcome of a call, for which `of_outcome` has made this object."""
+        return packing.content(self._package, partial(self._upload.blobs.read, self._upload.project))
+
     def __repr__(self) -> str:
         return f"<tiflow.Handle of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
 
@@ -74,7 +78,7 @@ def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Handle[T
 
 def of_outcome(outcome: bytes | Blob, upload: Upload) -> Handle[Any]:
     """Return a handle for the encoded outcome of a call."""
-    if isinstance(outcome, bytes) and len(outcome) > INLINE_BYTES_MAX:
+    if not isinstance(outcome, Blob) and len(outcome) > INLINE_BYTES_MAX:
         outcome = upload.add(outcome, name="the result of a call")
     return Handle(Package([outcome], kind="outcome"), upload)
 
@@ -83,7 +87,7 @@ class InputFuture(future.Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
     is_input = False  #: whether a call waits for it
-    outcome: bytes | Handle[Any] | None = None  #: if it was an input when it ended, and has succeeded
+    outcome: bytes | Handle[Any] | None = None  #: what the call has returned, unless that value cannot change
 
 
 class Packed:
@@ -116,14 +120,13 @@ class Packed:
         return data, blobs
 
     def take_results(self) -> None:
-        """Replace the futures that have succeeded, because their values may change later."""
+        """Replace the futures of other libraries that have succeeded, because their values may change later."""
         self.package.inputs[:] = map(_bridged, self.package.inputs)
         for at, one in enumerate(self.package.inputs):
             if isinstance(one, InputFuture):
                 one.is_input = True
-            if isinstance(one, Future) and one.done() and not one.cancelled() and Future.exception(one) is None:
-                is_left = isinstance(one, InputFuture) and isinstance(one.outcome, Handle)
-                self.package.inputs[at] = self._handle(one) if is_left else self._put(one.result())
+            elif isinstance(one, Future) and one.done() and not one.cancelled() and one.exception() is None:
+                self.package.inputs[at] = self._put(one.result())
 
     def _handle(self, source: Handle[Any] | Future[Any]) -> Handle[Any]:
         if isinstance(source, Handle):
@@ -135,7 +138,9 @@ class Packed:
         outcome = source.outcome if isinstance(source, InputFuture) else None
         if isinstance(outcome, Handle) and _is_same_place(outcome._upload, self.upload):
             return outcome
-        if isinstance(outcome, bytes):
+        if isinstance(outcome, Handle):
+            outcome = outcome.read_outcome()
+        if isinstance(outcome, bytes | bytearray):
             return of_outcome(outcome, self.upload)
         return self._put(source.result())
 
@@ -177,6 +182,8 @@ class _Bridge(Future[Any]):
 
 
 def _bridged(source: Any) -> Any:
+    if isinstance(source, future.HasFuture):
+        return source.as_future()
     return _Bridge(source) if asyncio.isfuture(source) else source
 
 
@@ -224,9 +231,7 @@ class Attachments:
         data, blobs = (pickled, []) if isinstance(pickled, bytes) else pickled.encode()
         self.add(blobs, index)
         if len(self) > BLOBS_MAX:
-            raise InvalidArgument(
-                f"a job may have at most {BLOBS_MAX} large values; use a pool (`Client.executor`), or several jobs"
-            )
+            raise InvalidArgument(f"a job may have at most {BLOBS_MAX} large values; use `map`, or several jobs")
         return data
 
     def result(self) -> tuple[Attachment, ...]:

@@ -2,7 +2,9 @@
 
 import hashlib
 import os
+import tempfile
 import threading
+import weakref
 from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
@@ -32,6 +34,7 @@ class Upload:
         self.used: list[object] = []  #: handles that must last as long
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
         self.dry_run = dry_run
+        self.is_flushed = False  #: whether `flush` has succeeded
         self._lock = threading.RLock()
         self._known: set[Blob] = set()
         self._pending: dict[Blob, Read] = {}
@@ -47,7 +50,7 @@ class Upload:
 
     def another(self) -> "Upload":
         """Return an empty upload for the same project."""
-        return Upload(self.blobs, self.project)
+        return type(self)(self.blobs, self.project)
 
     def add(self, *parts: Any, name: str = "") -> Blob:
         """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
@@ -67,7 +70,7 @@ class Upload:
             self._pending_bytes += len(data)
             self._name = name if self._name in ("", name) else "data"
             if self._pending_bytes > PENDING_BYTES_MAX or len(self._pending) == BLOBS_PER_REQUEST:
-                self.flush()
+                self._make_room()
         return blob
 
     def add_file(self, path: str, name: str = "") -> Blob:
@@ -79,6 +82,9 @@ class Upload:
             if not (blob in self._known or self.dry_run):
                 self._send({blob: partial(_read_file, file, threading.Lock())}, name or path)
         return blob
+
+    def _make_room(self) -> None:
+        self.flush()
 
     def flush(self) -> None:
         """Wait until all blobs are on two machines."""
@@ -95,6 +101,56 @@ class Upload:
     def _send(self, blobs: dict[Blob, Read], name: str) -> None:
         self.leases.append(self.blobs.store(self.project, blobs, name or "data"))
         self._known.update(blobs)
+
+
+class DeferredUpload(Upload):
+    """An upload that uses the network only in `flush`. Until then, large blobs wait in a temporary file, and adding
+    them also raises OSError."""
+
+    def __init__(self, blobs: Blobs, project: str) -> None:
+        super().__init__(blobs, project)
+        self._batches: list[tuple[dict[Blob, Read], str]] = []
+        self._file: Any = None
+        self._file_lock, self._flush_lock = threading.Lock(), threading.Lock()
+
+    def _make_room(self) -> None:
+        self._send(self._pending, self._name)
+        self._pending, self._pending_bytes, self._name = {}, 0, ""
+
+    def _send(self, blobs: dict[Blob, Read], name: str) -> None:
+        with self._lock:
+            self._batches.append(({blob: self._copy(blob, read) for blob, read in blobs.items()}, name))
+            self._known.update(blobs)
+
+    def _copy(self, blob: Blob, read: Read) -> Read:
+        with self._file_lock:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile()  # noqa: SIM115
+                weakref.finalize(self, self._file.close).atexit = False
+            file, lock, start = self._file, self._file_lock, self._file.seek(0, os.SEEK_END)
+            for offset in range(0, blob.size_bytes, ALONE_BYTES):
+                file.write(read(offset, min(ALONE_BYTES, blob.size_bytes - offset)))
+            file.flush()
+        return lambda offset, size: _read_file(file, lock, start + offset, size)
+
+    def flush(self) -> None:
+        with self._flush_lock:
+            with self._lock:  # which is not held while sending, so that `add` never waits for the network
+                batches = [*self._batches, (self._pending, self._name)]
+                self._batches, self._pending, self._pending_bytes, self._name = [], {}, 0, ""
+                file, self._file = self._file, None
+            try:
+                for blobs, name in batches:
+                    if blobs and self.error is None:
+                        super()._send(blobs, name)
+            except TiflowError as error:
+                self.error = error
+            finally:
+                if file is not None:
+                    file.close()
+            if self.error is not None:
+                raise type(self.error)(*self.error.args)
+            self.is_flushed = True
 
 
 def _read_views(views: Sequence[memoryview], starts: Sequence[int], offset: int, size: int) -> bytes:

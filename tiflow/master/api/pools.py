@@ -40,7 +40,9 @@ class PoolService:
         leader = self._context.leader
         if len(commands) == 1:
             spec = commands[0].group
-            leader.placer.place_new(self._context.state.job_of(uid), [Group(uid, spec.name, 0, spec.count, spec=spec)])
+            leader.placer.place_new(
+                self._context.state.job_of(uid), [Group(uid, spec.name, 0, spec.count, spec=spec)]
+            )
             job = await self._proposer.propose(commands[0])
         else:
             job = (await asyncio.gather(*map(self._proposer.propose, commands)))[-1]

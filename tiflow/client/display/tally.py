@@ -1,5 +1,5 @@
-"""Counts calls by function and state. Only this process knows the counts: for the masters, a call that raises an
-exception has succeeded, and one that waits for a future does not exist yet."""
+"""Counts futures by function and state for the tables of notebooks. The masters cannot do that: a table may show any
+list of futures, and a call that waits for its arguments does not exist for them yet."""
 
 import threading
 from collections.abc import Iterable
@@ -31,14 +31,13 @@ class Tally:
     """Thread-safe. It keeps no future that is done, fetches no result, and does not mark errors as read."""
 
     def __init__(self, futures: Iterable[Future[Any]] = ()) -> None:
-        self.parent: Tally | None = None  #: also counts the futures that are added later
         self._lock = threading.Lock()
         self._rows: dict[str, Row] = {}
         self._open: dict[Future[Any], Row] = {}
         self.add(futures)
 
     def add(self, futures: Iterable[Future[Any]]) -> None:
-        for future in (unique := dict.fromkeys(futures)):
+        for future in dict.fromkeys(futures):
             name = getattr(future, "function_name", "calls")
             with self._lock:
                 if name not in self._rows:
@@ -47,8 +46,6 @@ class Tally:
                 self._open[future] = row = self._rows[name]
                 row.total += 1
             Future.add_done_callback(future, self._count)
-        if self.parent is not None:
-            self.parent.add(unique)
 
     def rows(self) -> list[Row]:
         for future in [future for future in self._open.copy() if future.done()]:  # callbacks run after waiters wake

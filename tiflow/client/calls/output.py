@@ -1,7 +1,7 @@
-"""Prints the output of a pool's calls in this process, while they run.
+"""Prints the output of a job's calls in this process, while they run.
 
-A thread per executor reads it. Each line starts with the name of the function and the number of the call in the pool,
-which starts at 0.
+A thread per executor reads the output. Each line starts with the name of the function and the number of the call in
+the job, which starts at 0.
 """
 
 import sys
@@ -9,14 +9,10 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
-from itertools import accumulate, groupby
 from typing import Any
 
 from tiflow.client.display.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
-from tiflow.python import calls
-from tiflow.python.runner import call_by_name
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
@@ -28,44 +24,36 @@ RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor i
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
 
 
-def name_of(function: Callable[..., Any]) -> str:
-    """Return the name of a function for the lines of its output."""
-    while isinstance(function, partial):
-        if function.func is call_by_name:
-            return str(function.args[0]).rpartition(":")[2]
-        function = function.args[0] if function.func is calls.call_each else function.func
-    return str(getattr(function, "__name__", type(function).__name__))
-
-
 class ShownOutput:
-    """Prints the output of a pool's calls."""
+    """Prints the output of the groups that were added to it."""
 
-    def __init__(self, executors: ExecutorChannels, job_uid: int) -> None:
+    def __init__(self, executors: ExecutorChannels) -> None:
+        self.job_uid = 0  #: set before the first group is added
+        self.is_shown = False  #: whether a group was added
         self._executors = executors
-        self._job_uid = job_uid
         self._lock = threading.Lock()
-        self._readers: dict[str, _Reader] = {}  #: address of the executor → reader
-        #: group → (number of its first call, [(function name, number of consecutive calls)])
-        self._groups: OrderedDict[str, tuple[int, list[tuple[str, int]]]] = OrderedDict()
+        self._readers: dict[str, _Reader] = {}  #: by address of the executor
+        self._groups: OrderedDict[str, tuple[str, int]] = OrderedDict()  #: function name, number of the first call
         self._count = 0  #: number of calls so far
         self._closed = False
         self._shown: set[str] = set()  #: see `show_preparations`
         self._partial: dict[tuple[str, int, str], bytes] = {}  #: (group, index, stream) → incomplete line
 
-    def add_group(self, group: str, functions: list[str]) -> None:
-        """Add a group of calls with the names of their functions."""
-        runs = [(name, sum(1 for _ in same)) for name, same in groupby(functions)]
+    def add_group(self, group: str, function_name: str, count: int) -> None:
         with self._lock:
-            self._groups[group] = (self._count, runs)
-            self._count += len(functions)
+            self.is_shown = True
+            self._groups[group] = function_name, self._count
+            self._count += count
             if len(self._groups) > POOL_GROUPS_MAX:
                 self._groups.popitem(last=False)
 
     def read_from(self, addresses: Iterable[str]) -> None:
-        """Start to read the output from executors that run calls of the pool."""
+        """Start to read the output from executors that run calls of the job."""
+        if not self.is_shown:
+            return
         for address in addresses:
             if address and address not in self._readers and len(self._readers) < EXECUTORS_MAX and not self._closed:
-                self._readers[address] = _Reader(self._executors, address, self._job_uid, self._show)
+                self._readers[address] = _Reader(self._executors, address, self.job_uid, self._show)
 
     def show_preparations(self, lines: Iterable[str]) -> None:
         """Print why calls do not start yet: the build of each executor, and the first of all other reasons."""
@@ -108,9 +96,9 @@ class ShownOutput:
 
     def _print(self, key: tuple[str, int, str], line: bytes) -> None:
         group, index, stream = key
-        first, runs = self._groups.get(group, (0, []))
-        stops = accumulate(count for _, count in runs)
-        name = next((name for (name, _), stop in zip(runs, stops, strict=True) if index < stop), "")
+        if group not in self._groups:  # its output is only logged
+            return
+        name, first = self._groups[group]
         text = line.decode("utf-8", "backslashreplace")
         file = sys.stderr if stream == "stderr" else sys.stdout
         with suppress(OSError, ValueError):  # the stream is closed; the output is still in the logs
@@ -120,7 +108,7 @@ class ShownOutput:
 
 
 class _Reader:
-    """Reads the output of the pool's calls on an executor."""
+    """Reads the output of the job's calls on an executor."""
 
     def __init__(
         self, executors: ExecutorChannels, address: str, job_uid: int, show: Callable[[pb.OutputPiece], None]

@@ -1,0 +1,223 @@
+"""`Client.executor()`: the calls of a connection behind the interface of `concurrent.futures`."""
+
+import asyncio
+import os
+import time
+import weakref
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent import futures as standard
+from functools import cached_property, partial
+from itertools import islice
+from types import TracebackType
+from typing import Any, TypeVar
+
+from tiflow.client.calls.future import CallFuture
+from tiflow.client.calls.queue import Gate
+from tiflow.client.calls.runner import CLIENT_TTL_S, ClusterRunner, Sender
+from tiflow.client.calls.templates import Templates
+from tiflow.client.display import notebook
+from tiflow.client.submission import check_imported, usable_slots
+from tiflow.errors import InvalidArgument
+from tiflow.python import calls
+from tiflow.python.future import Future, seconds_of
+from tiflow.python.raised import InitializerFailed
+from tiflow.python.runner import Arguments, callable_of, options_of
+from tiflow.spec.model import CLIENT_TTL_MS_MAX
+from tiflow.spec.options import EXECUTOR, check_options
+from tiflow.spec.parse import parse_selector
+from tiflow.spec.paths import absolute
+
+FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
+
+T = TypeVar("T")
+
+
+class Executor(standard.Executor):
+    """Runs calls on the cluster, as a `ProcessPoolExecutor` runs them on one machine. Thread-safe.
+
+    The calls are those of `Task.submit`. A task keeps its options, which win over the options of the executor.
+    """
+
+    def __init__(
+        self,
+        runner: ClusterRunner,
+        max_workers: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        *,
+        path: Any = None,
+        client_ttl_s: float = CLIENT_TTL_S,
+        **options: Any,
+    ) -> None:
+        check_imported()
+        self._runner, self._options = runner, check_options(options, EXECUTOR)
+        self._limit = self._options.pop("concurrency", max_workers)
+        if self._limit is not None and self._limit <= 0:
+            raise ValueError("max_workers must be greater than 0")
+        if not 1 <= client_ttl_s <= CLIENT_TTL_MS_MAX / 1_000:
+            raise InvalidArgument(
+                f"client_ttl_s = {client_ttl_s:g}: must be between 1 and {CLIENT_TTL_MS_MAX // 1_000}"
+            )
+        templates = Templates(runner.context.blobs)
+        if isinstance(path, str | os.PathLike):
+            path = [path]
+        if path is not None:
+            templates.path = tuple(map(absolute, path))
+        if initializer is not None:
+            if not callable(initializer):
+                raise TypeError("initializer must be a callable")
+            templates.initializer = initializer, initargs
+        self._sender = Sender(templates, client_ttl_s)
+        if self._limit is not None:
+            self._sender.limits = ((Gate(), self._limit),)
+        weakref.finalize(self, _close, self._sender).atexit = False
+
+    @cached_property
+    def _max_workers(self) -> int:
+        """As in the executors of the standard library. Dask submits only this many calls at a time."""
+        selectors = tuple(parse_selector(text, "selectors") for text in self._options.get("selectors", ()))
+        return self._limit or max(usable_slots(self._runner.context.masters, selectors), os.cpu_count() or 1)
+
+    @property
+    def id(self) -> str:
+        """The id of the job that has the latest calls, or "" before the first call. This waits for the leader."""
+        for queue in reversed(self._sender.queues.values()):
+            for job in reversed(queue.jobs):
+                job.created.wait()
+                return job.id
+        return ""
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        """Run `fn(*args, **kwargs)` on the cluster, and return a future. The arguments are pickled at once.
+
+        Raises:
+            RuntimeError: The executor was shut down.
+            concurrent.futures.BrokenExecutor: The initializer has failed.
+        """
+        return self._send(fn, callable_of(fn), [(args, kwargs)], is_wanted=True)[0]
+
+    def map(
+        self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: Any = None, chunksize: int = 1
+    ) -> Iterator[T]:
+        """Run `fn` for the items of the iterables, and yield the results in order, like the built-in `map`.
+
+        Args:
+            fn: The function.
+            iterables: Iterables of arguments. They are read completely before this method returns.
+            timeout: Time limit for all results, after which the iterator raises TimeoutError.
+            chunksize: Number of items in one call. Larger chunks are faster for short functions.
+        """
+        if chunksize < 1:
+            raise ValueError("chunksize must be >= 1.")
+        if chunksize > 1 and not options_of(fn).keys().isdisjoint(("retries", "timeout", "isolated")):
+            raise InvalidArgument(
+                f"chunksize = {chunksize}: the retries, timeout or isolation of the task would apply to whole chunks; "
+                "leave it out"
+            )
+        timeout_s = seconds_of(timeout)
+        end_s = None if timeout_s is None else timeout_s + time.monotonic()
+        items = zip(*iterables, strict=False)
+        function, rows = callable_of(fn), items
+        if chunksize > 1:
+            function = partial(calls.call_each, function)
+            rows = zip(iter(lambda: list(islice(items, chunksize)), []), strict=False)
+        arguments: Iterable[Arguments] = ((row, {}) for row in rows)
+        if all(type(one) in (list, tuple, range) for one in iterables):
+            arguments = list(arguments)
+        results = _results(self._send(fn, function, arguments, is_wanted=False), end_s)
+        if chunksize == 1:
+            return results
+        return (value for chunk in results for value in chunk)
+
+    def _send(
+        self, named: Any, function: Any, arguments: Iterable[Arguments], *, is_wanted: bool
+    ) -> list[CallFuture]:
+        options: Mapping[str, Any] = self._options
+        if own := options_of(named):
+            options = self._options | check_options(own, EXECUTOR)
+        futures = self._runner.send(self._sender, named, function, options, arguments, is_wanted=is_wanted)
+        if self._sender.templates.initializer is not None:
+            for future in futures:
+                standard.Future.add_done_callback(future, partial(_check_initializer, self._sender))
+        return futures
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Accept no more calls, and end the job when all calls have ended.
+
+        Args:
+            wait: Return after all calls have ended.
+            cancel_futures: Cancel the calls that have not started.
+        """
+        with self._runner.context.lock:
+            _close(self._sender)
+        for queue in self._sender.unfinished:
+            if cancel_futures:
+                queue.cancel(queue.open_futures())
+        for queue in self._sender.unfinished:
+            if wait:
+                queue.join()
+
+    def abort(self) -> None:
+        """Shut down, and stop all calls, including running ones."""
+        self.shutdown(wait=False)
+        for queue in self._sender.unfinished:
+            queue.abort()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Shut down. After Ctrl-C, or if the surrounding asyncio task is canceled, also stop all calls."""
+        if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
+            self.abort()
+        else:
+            self.shutdown()
+
+    def _ipython_display_(self) -> None:
+        sender = self._sender  # the table must not keep the executor alive
+        notebook.show_calls("executor", sender.tally, sender.is_silent, lambda: sender.refusal is not None)
+
+
+def _close(sender: Sender) -> None:
+    sender.refusal = sender.refusal or RuntimeError("cannot schedule new futures after shutdown")
+    for queue in sender.unfinished:
+        queue.close()
+
+
+def _check_initializer(sender: Sender, future: standard.Future[Any]) -> None:
+    """An initializer that fails breaks its executor, as in the standard library."""
+    if future.cancelled() or isinstance(sender.refusal, InitializerFailed):
+        return
+    error = standard.Future.exception(future)
+    if isinstance(error, InitializerFailed):
+        sender.refusal = error
+        _close(sender)
+        for queue in sender.unfinished:
+            for other in queue.open_futures():
+                if other.group is None:
+                    queue.finish(other, error)
+
+
+def _results(futures: list[CallFuture], end_s: float | None) -> Generator[Any, None, None]:
+    """Yield the results in order. Closing this cancels the remaining calls, and Ctrl-C also stops running ones."""
+    futures.reverse()
+    try:
+        while futures:
+            yield _next_result(futures, end_s)
+    except KeyboardInterrupt:
+        for future in futures:
+            future.cancel(force=True)
+        raise
+    finally:
+        for future in futures:  # the last one first, so that no waiting call takes the place of a canceled one
+            future.abandon()
+        futures.clear()
+
+
+def _next_result(futures: list[CallFuture], end_s: float | None) -> Any:
+    """Return the next result. This is a separate function so that no local variable keeps the result alive."""
+    for future in futures[-FETCH_AHEAD:]:
+        if not future.is_wanted:
+            future.queue.prefetch(future)
+    result = futures[-1].result(None if end_s is None else end_s - time.monotonic())
+    futures.pop()
+    return result

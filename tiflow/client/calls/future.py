@@ -1,0 +1,207 @@
+"""The futures of calls."""
+
+import asyncio
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+from tiflow.client.display import notebook
+from tiflow.client.fetch import WAIT_S_MAX, Kept
+from tiflow.client.shipping.refs import Handle, InputFuture
+from tiflow.errors import Canceled, escape
+from tiflow.python import calls
+from tiflow.python.future import seconds_of
+from tiflow.spec.failures import describe
+
+UNREAD_KINDS_MAX = 10  #: types of exceptions that are reported
+_IMMUTABLE = frozenset({bytes, str, int, float, bool, type(None)})
+
+
+class Unread:
+    """Counts the exceptions that the program has not retrieved, without keeping their frames alive. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._counts: Counter[type] = Counter()
+        self._examples: dict[type, str] = {}
+
+    def add(self, error: BaseException) -> None:
+        text = describe(error)[:300]
+        with self._lock:
+            if not self._counts[type(error)]:
+                self._examples[type(error)] = text
+            self._counts[type(error)] += 1
+
+    def remove(self, error: BaseException) -> None:
+        with self._lock:
+            self._counts[type(error)] -= 1
+
+    def take_lines(self) -> list[str]:
+        """Return a warning for each of the most frequent types, once."""
+        with self._lock:
+            counts, self._counts = +self._counts, Counter()
+        lines = []
+        for kind, count in counts.most_common(UNREAD_KINDS_MAX):
+            what = "1 task exception was" if count == 1 else f"{count} task exceptions were"
+            lines.append(f"tiflow: {what} never retrieved; for example {escape(self._examples[kind])}")
+        return lines
+
+
+class Owner(Protocol):
+    """What a future needs from its queue."""
+
+    unread: Unread
+
+    def cancel(self, futures: Sequence["CallFuture"], *, force: bool = False) -> None: ...
+    def prefetch(self, future: "CallFuture") -> None: ...
+
+
+class CallFuture(InputFuture):
+    """The future of a call. For the standard class it is pending until it is done, so it can always be canceled."""
+
+    job: Any = None  #: the `CallsJob` that has the call
+    group: Any = None  #: the `SentGroup` of the call; None: it was not sent
+    index = 0  #: position in the group
+    is_claimed = False  #: whether a thread has taken over ending the future
+    is_started = False
+    is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
+    kept: Kept | None = None  #: location of a large result that is not wanted yet
+    gates: tuple[Any, ...] = ()  #: the gates that count the call as running
+    _unread: BaseException | None = None
+
+    def __init__(self, queue: Owner, function_name: str) -> None:
+        super().__init__()
+        self.queue, self.function_name = queue, function_name
+
+    def resolve(self, outcome: bytes | Handle[Any] | BaseException | None) -> None:
+        """End the future with an encoded outcome, a result that stays in the cluster, an error, or None to cancel."""
+        if outcome is None:
+            try:
+                Future.cancel(self)
+            finally:
+                self.set_running_or_notify_cancel()  # wakes `concurrent.futures.wait`
+            return
+        if isinstance(outcome, BaseException):
+            self._fail(outcome)
+            return
+        try:
+            value = outcome if isinstance(outcome, Handle) else self._decode(outcome)
+        except BaseException as error:  # noqa: BLE001  what the call has raised, or what its pickle raises
+            self._fail(error)
+            return
+        if isinstance(outcome, Handle):
+            self.outcome = outcome
+        self.set_result(value)
+
+    def _decode(self, encoded: bytes) -> Any:
+        """Return the value. Later calls get the encoded outcome, because the program may change the value."""
+        value = calls.decode(encoded)
+        self.outcome = None if type(value) in _IMMUTABLE else encoded
+        return value
+
+    def _fail(self, error: BaseException) -> None:
+        if not (self.is_input or isinstance(error, CancelledError)):  # the dependent calls pass the error on
+            self._unread = error
+            self.queue.unread.add(error)
+        self.set_exception(error)
+
+    def running(self) -> bool:
+        return self.is_started and not self.done()
+
+    def result(self, timeout: Any = None) -> Any:
+        try:
+            error = self.exception(timeout)
+            if error is not None:  # the standard class ignores an exception whose truth value is false
+                raise error
+            self.fetch_deferred()
+            return super().result(0)
+        finally:
+            self = error = None  # type: ignore[assignment]  # breaks a reference cycle with the raised exception
+
+    def exception(self, timeout: Any = None) -> BaseException | None:
+        timeout_s = seconds_of(timeout)
+        until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        while not self.done() and time.monotonic() < until_s:  # in steps, so that Ctrl-C is noticed
+            with suppress(TimeoutError, CancelledError):
+                super().exception(min(until_s - time.monotonic(), WAIT_S_MAX))
+        if self.cancelled():
+            raise Canceled(f"the call of {self.function_name} was canceled")
+        error = super().exception(0)
+        if (unread := vars(self).pop("_unread", None)) is not None:
+            self.queue.unread.remove(unread)
+        return error
+
+    async def _awaited(self) -> Any:
+        """Canceling the coroutine also cancels the call, unless the call is known to be running."""
+        try:
+            if self.done() and isinstance(self.outcome, Handle):
+                await asyncio.to_thread(self.fetch_deferred)
+            return await super()._awaited()
+        except asyncio.CancelledError:
+            self.abandon()
+            raise
+
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        """Callbacks expect a result unless there is an exception, so a result in the cluster is fetched first."""
+        if getattr(fn, "__module__", "") == "asyncio.tasks":  # the callback of `asyncio.wait` is not thread-safe
+            fn = partial(_call_in_loop, asyncio.get_running_loop(), fn)
+
+        def call(future: Any) -> None:
+            try:
+                future.fetch_deferred()
+            except Exception as error:  # noqa: BLE001  also whatever its pickle raises
+                future._exception = error
+            fn(future)
+
+        super().add_done_callback(call)
+
+    def remove_done_callback(self, fn: object) -> int:
+        """For `asyncio.wait`, whose callback does no harm after it has returned."""
+        return 0
+
+    def fetch_deferred(self) -> None:
+        """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
+        left = self.outcome
+        if isinstance(left, Handle):
+            encoded = left.read_outcome()
+            with self._condition:
+                if self.outcome is left:  # otherwise another thread was faster
+                    self._result = self._decode(encoded)
+
+    def cancel(self, force: bool = False) -> bool:
+        """Without `force`, True means that the call never runs. Only the leader knows that of a call that was sent.
+
+        The callbacks of an event loop, through which `asyncio.wrap_future` cancels, must not wait for the leader.
+        There, a sent call is stopped unless it is known to be running, and the answer is False.
+        """
+        if not force and self.group is not None and not self.done() and _is_in_loop_callback():
+            self.abandon()
+            return False
+        self.queue.cancel([self], force=force)
+        return self.cancelled()
+
+    def abandon(self) -> None:
+        """Cancel the call without asking the leader, unless it is known to be running."""
+        if not self.is_started or self.kept is not None:
+            self.queue.cancel([self], force=True)
+
+    def _ipython_display_(self) -> None:
+        notebook.show_futures([self])
+
+
+def _is_in_loop_callback() -> bool:
+    try:
+        return asyncio.current_task() is None
+    except RuntimeError:  # no event loop is running
+        return False
+
+
+def _call_in_loop(loop: asyncio.AbstractEventLoop, fn: Callable[[Future[Any]], object], future: Future[Any]) -> None:
+    with suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(fn, future)

@@ -1,0 +1,122 @@
+"""The calls that wait in the client: for the futures among their arguments, or until their data is uploaded."""
+
+import threading
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from msgspec import Struct
+
+from tiflow.client.calls.templates import Template
+from tiflow.client.shipping.refs import Packed, Packer
+from tiflow.errors import Canceled
+from tiflow.spec.model import Blob
+
+BATCH_MAX = 1_000
+IDLE_S = 5.0  #: time without a call after which the thread ends
+
+
+class Call(Struct, gc=False):
+    """A call that was not sent yet."""
+
+    function: Any  #: bytes, once the call is ready; before that it may be Packed
+    arguments: Any  #: the same
+    future: Any  #: its `CallFuture`
+    template: Template
+    limits: tuple[tuple[Any, int], ...]  #: the gates that it must pass, each with its limit
+    blobs: Sequence[Blob] = ()
+    packed: Sequence[Packed] = ()  #: keeps the blobs until the job does
+    is_in_order: bool = False  #: whether later calls of its queue must stay behind it
+
+    def waits_for(self) -> set[Future[Any]]:
+        return {future for one in self.packed for future in one.waits_for()}
+
+
+class Inputs:
+    """A thread that makes the calls of a connection ready, and then returns them to their queues. Calls keep their
+    order, unless they wait for futures."""
+
+    def __init__(self) -> None:
+        self.packers: dict[str, Packer] = {}  #: by project
+        self._changed = threading.Condition()
+        self._due: deque[Call] = deque()
+        self._is_running = False
+
+    def add(self, call: Call) -> None:
+        left = call.waits_for()
+        if not left:
+            self._put(call)
+        for future in list(left):
+            Future.add_done_callback(future, partial(self._take, [call], left))  # it does not need the result
+
+    def _take(self, box: list[Call], left: set[Future[Any]], done: Future[Any]) -> None:
+        """A future keeps its callbacks, so the call is in a box that is emptied."""
+        call = box.pop()
+        with self._changed:
+            is_first = done in left
+            left.discard(done)
+            if done.cancelled() or Future.exception(done) is not None:
+                left.clear()  # the call fails at once
+            if is_first and not left:
+                self._put(call)
+
+    def _put(self, call: Call) -> None:
+        with self._changed:
+            self._due.append(call)
+            self._changed.notify()
+            if not self._is_running:
+                self._is_running = True
+                threading.Thread(target=self._run, name="tiflow-inputs", daemon=True).start()
+
+    def _run(self) -> None:
+        while self._prepare_next():
+            pass
+
+    def _prepare_next(self) -> bool:
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._due, IDLE_S):
+                self._is_running = False
+                return False
+            calls = [self._due.popleft() for _ in range(min(BATCH_MAX, len(self._due)))]
+        for packer in list(self.packers.values()):  # the old upload is released when its calls are sent
+            packer.upload = packer.upload.another()
+        for step in (_encode, _upload):
+            for call in calls:
+                if not call.future.is_claimed and (error := _error_of(step, call)) is not None:
+                    call.future.queue.finish(call.future, error)
+        for call in calls:
+            call.future.queue.take_prepared(call)
+        return True
+
+
+def _error_of(step: Any, call: Call) -> BaseException | None:
+    """The error of an input is not raised here, because each call of a chain would add frames to it."""
+    for future in (future for one in call.packed for future in one.waits_for() if future.done()):
+        if future.cancelled():
+            return Canceled("a future among the arguments was canceled")
+        if (error := future.exception()) is not None:
+            return error
+    try:
+        step(call)
+    except BaseException as problem:  # noqa: BLE001  whatever the __reduce__ of a result raises
+        return problem
+    return None
+
+
+def _encode(call: Call) -> None:
+    blobs: list[Blob] = []
+    if isinstance(call.function, Packed):
+        call.function, blobs = call.function.encode()
+    if isinstance(call.arguments, Packed):
+        call.arguments, more = call.arguments.encode()
+        blobs += more
+    call.blobs = blobs
+
+
+def _upload(call: Call) -> None:
+    if call.template.upload is not None:
+        call.template.upload.flush()
+    for one in call.packed:
+        one.upload.flush()

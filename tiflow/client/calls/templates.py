@@ -1,0 +1,107 @@
+"""Turns call options into the fields that the groups of these calls have in common. This needs no network."""
+
+import glob
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from tiflow.client.shipping import program
+from tiflow.client.shipping.blobs import Blobs
+from tiflow.client.shipping.refs import Attachments, Packer
+from tiflow.client.shipping.ship import ship
+from tiflow.client.shipping.uploads import DeferredUpload, Upload
+from tiflow.client.submission import current_directory
+from tiflow.python import calls, versions
+from tiflow.python.specs import group_spec
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.options import with_call_options
+from tiflow.spec.validate import check_group
+
+T = TypeVar("T")
+
+CACHED_MAX = 64
+_SHIPPED = ("working_dir", "inputs", "packages")  #: options that send files
+
+
+@dataclass(frozen=True, eq=False)
+class Template:
+    """Calls with the same template can share a group."""
+
+    name: str  #: name of the function
+    group: GroupSpec  #: its work is an attached `Python` without functions
+    upload: Upload | None  #: has the blobs of `group`, and must be flushed before the first call is sent
+    shows_output: bool
+
+
+@dataclass
+class Templates:
+    """The recently used templates of a connection or an executor. Threads may make the same template twice."""
+
+    blobs: Blobs
+    path: tuple[str, ...] | None = None  #: import path of the workers; None: the path of this process
+    initializer: Any = None  #: the function of an executor that prepares each worker process, with its arguments
+    _shipped: dict[str, tuple[GroupSpec, Upload | None]] = field(default_factory=dict)
+    _complete: dict[tuple[str, str, str], Template] = field(default_factory=dict)
+    _paths: dict[str, tuple[str, ...]] = field(default_factory=dict)
+
+    def get(self, name: str, project: str, options: Mapping[str, Any]) -> Template:
+        """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
+        files = {key: options[key] for key in _SHIPPED if key in options}
+        place = repr((current_directory(), sys.path))
+        own_path = self._paths.get(place) or _remember(self._paths, place, program.import_path())
+        current = program.current(own_path)
+        files_key = repr((project, files, place, current.id, _versions_of(options.get("inputs", ()))))
+        key = name, files_key, repr(options)
+        template = self._complete.get(key)
+        if template is not None and (template.upload is None or template.upload.error is None):
+            return template
+        shipped = self._shipped.get(files_key)
+        if shipped is None or (shipped[1] is not None and shipped[1].error is not None):
+            if self.initializer is not None:  # as in a process pool, other calls must not see what it has done
+                current = replace(current, id="")
+            path = own_path if self.path is None else self.path
+            work = Python(
+                "", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON
+            )
+            shipped = _remember(self._shipped, files_key, self._ship(work, project, files))
+        base, upload = shipped
+        others = {key: value for key, value in options.items() if key not in (*_SHIPPED, "concurrency")}
+        group = with_call_options(base, others, current_directory())
+        if "selectors" in others:  # they have replaced the selector of the Python version
+            group = replace(group, selectors=group.selectors + base.selectors)
+        any_call = Python("a:b", attached=True)
+        check_group(replace(group, work=any_call, items=items_encode([None])))
+        return _remember(self._complete, key, Template(name, group, upload, options.get("output") != "log"))
+
+    def _ship(self, work: Python, project: str, files: Mapping[str, Any]) -> tuple[GroupSpec, Upload | None]:
+        upload, attachments = DeferredUpload(self.blobs, project), Attachments()
+        if self.initializer is not None:
+            pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
+            work = replace(work, initializer=attachments.encode(pickled))
+        group = group_spec("any", work, files, directory=current_directory(), attachments=attachments.result())
+        group = ship(group, upload)
+        return group, upload if group.attachments else None
+
+
+def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:
+    """Describe the input files, so that a file is sent again after it has changed."""
+    found = []
+    for pattern in patterns:
+        for name in glob.iglob(str(pattern), recursive=True):
+            with suppress(OSError):
+                status = os.stat(name)
+                found.append((name, status.st_mtime_ns, status.st_size))
+    return found
+
+
+def _remember(cache: dict[Any, T], key: object, value: T) -> T:
+    cache[key] = value
+    for oldest in list(cache)[:-CACHED_MAX]:
+        cache.pop(oldest, None)
+    return value
