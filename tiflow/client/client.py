@@ -22,6 +22,7 @@ from tiflow.client.job_list import JobList, find_jobs, several
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.schedules import Schedules
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
+from tiflow.python.runner import refuse_in_workflow
 from tiflow.python.specs import group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -477,6 +478,7 @@ class Client(JobMethods):
         """
         from tiflow.client.calls.executor import Executor
 
+        refuse_in_workflow()
         return Executor(self._calls, max_workers, initializer, initargs, **options)
 
     def job(self, id: str, *, uid: int | None = None) -> Job[Any]:

@@ -5,8 +5,7 @@ from concurrent import futures as standard
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
-from tiflow.base.values import duration_ms
-from tiflow.spec.steps import WAIT_MS_MAX
+from tiflow.python.runner import wait_ms
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -16,9 +15,7 @@ def seconds_of(timeout: Any) -> float | None:
     """Convert the timeout of a wait: None, seconds, a string or a timedelta. Raises InvalidArgument."""
     if timeout is None:
         return None
-    if isinstance(timeout, int | float) and timeout <= 0:  # what is left of a time limit may be negative
-        return 0
-    return duration_ms(timeout, "timeout", 0, WAIT_MS_MAX) / 1_000
+    return wait_ms(timeout, "timeout") / 1_000
 
 
 class HasFuture(Generic[T_co]):

@@ -1,22 +1,22 @@
-"""The specs of the tasks and jobs that a durable job starts. They get its code, files, packages and secrets."""
+"""The specs of the tasks and jobs that a workflow starts. They get its code, files, packages and secrets."""
 
 import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls, pickler
+from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import group_spec
 from tiflow.replay.data import Arguments
-from tiflow.sdk.workflow import Workflow, as_job
 from tiflow.spec.items import items_encode
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
-from tiflow.spec.options import STEP, WORKFLOW, check_options
+from tiflow.spec.options import SCHEDULE_KINDS, STEP, WORKFLOW, check_options
 
 NAME_CHARS_MAX = 60
 
@@ -50,18 +50,26 @@ def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> Group
     )
 
 
-def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any], item: Arguments) -> JobSpec:
-    """`options`: `Options`. Raises InvalidArgument, and the errors of pickling."""
-    given = with_jobs(options, lambda job: child(master, job._function, job._job_options(), Arguments()))
+def child(master: GroupSpec, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
+    """Return the job of a workflow; `id` is its default id. Raises InvalidArgument, and the errors of pickling."""
+    function = callable_of(workflow)
+    given = with_jobs(workflow, lambda follow_up: child(master, follow_up, Arguments()))
+    if id:
+        given.setdefault("id", id)
     given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
     return job_spec(
         (with_items(_group(master, work_of(master, function), given), MASTER_GROUP, [item]),), given, open=True
     )
 
 
-def with_jobs(options: Mapping[str, Any], spec_of: Callable[[Workflow[..., Any]], JobSpec]) -> dict[str, Any]:
-    """Check `Options`, and replace the functions in `on_failure` and `on_success` by their specs."""
-    jobs = {key: job for key in ("on_failure", "on_success") if (job := as_job(options.get(key)))}
+def is_workflow(value: object) -> TypeGuard[Function]:
+    return isinstance(value, Function) and value.is_workflow
+
+
+def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
+    """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
+    options = {name: value for name, value in workflow.explicit_options.items() if name not in SCHEDULE_KINDS}
+    jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
     return check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
 
 
@@ -81,5 +89,8 @@ def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> Group
         directory=master.directory,
         packages=packages,
         secrets=master.secrets | group.secrets,
+        env=master.env | group.env,
+        setup=group.setup or master.setup,
+        keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else master.keep_warm_ms,
         attachments=tuple(one for one in master.attachments if not one.stop and one.role in roles),
     )

@@ -9,7 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
 from tiflow.errors import Canceled
 from tiflow.python.future import HasFuture, seconds_of
-from tiflow.python.runner import workflow_runner
+from tiflow.python.runner import replay_runner
 
 T = TypeVar("T")
 Waitable: TypeAlias = standard.Future[T] | HasFuture[T]
@@ -61,7 +61,7 @@ def wait(futures: Iterable[W], timeout: Timeout = None, return_when: str = stand
                 break
             if return_when == standard.FIRST_EXCEPTION and not future.cancelled() and _has_failed(future):
                 break
-    if workflow_runner.get() is None:  # a replay could not repeat this
+    if replay_runner() is None:  # a replay could not repeat this
         done.update(one for one in wanted if isinstance(one, standard.Future) and one.done())
     return Waited(done, set(wanted) - done)
 
@@ -86,7 +86,7 @@ def gather(
     ``await asyncio.gather(*futures)``.
     """
     ordered, outcomes = _checked(futures), {}
-    fails_early = workflow_runner.get() is None and not return_exceptions
+    fails_early = replay_runner() is None and not return_exceptions
     with closing(_completed(ordered, timeout, progress=progress, needs_all=True)) as ended:
         for one, future in ended:
             error = Canceled("the call was canceled") if future.cancelled() else future.exception()
@@ -106,7 +106,7 @@ def _completed(
     wanted: list[Any], timeout: Timeout, *, progress: bool = False, needs_all: bool = False
 ) -> Generator[tuple[Any, standard.Future[Any]], None, None]:
     """Yield each of the futures and jobs with its future, when it is done."""
-    timeout_s, replay = seconds_of(timeout), workflow_runner.get()
+    timeout_s, replay = seconds_of(timeout), replay_runner()
     left = {one.as_future() if isinstance(one, HasFuture) else one: one for one in dict.fromkeys(wanted)}
     del wanted
     if replay is not None:
@@ -156,7 +156,7 @@ def _with_progress(
 
 def _has_failed(future: standard.Future[Any]) -> bool:
     """In a script, this does not count as retrieving the exception."""
-    if workflow_runner.get() is not None:
+    if replay_runner() is not None:
         return future.exception() is not None
     return standard.Future.exception(future) is not None
 

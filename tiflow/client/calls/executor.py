@@ -111,7 +111,7 @@ class Executor(standard.Executor):
             raise ValueError("chunksize must be >= 1.")
         if chunksize > 1 and not options_of(fn).keys().isdisjoint(("retries", "timeout", "isolated")):
             raise InvalidArgument(
-                f"chunksize = {chunksize}: the retries, timeout or isolation of the task would apply to whole chunks; "
+                f"chunksize = {chunksize}: the task's retries, timeout or isolation would apply to whole chunks; "
                 "leave it out"
             )
         timeout_s = seconds_of(timeout)

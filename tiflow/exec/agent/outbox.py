@@ -40,6 +40,7 @@ class Report(Struct, array_like=True):
     memory_bytes: int = 0  #: peak memory of the largest task
     bytes: int = 64  #: approximate size on the wire
     exception: Result | None = None  #: what each of the failed tasks has raised
+    step: int = 0
 
 
 class Batch(Struct, frozen=True):
@@ -105,6 +106,7 @@ class Outbox:
         exit_code: int = 0,
         final: bool = False,
         exception: Result | None = None,
+        step: int = 0,
         run_us: int = 0,
         cpu_us: int = 0,
         memory_bytes: int = 0,
@@ -113,6 +115,7 @@ class Outbox:
         report = Report(placement, start, stop, kind, None, error, exit_code, final, run_us, cpu_us, memory_bytes)
         report.exception = exception
         report.bytes += 4 * len(error) + _size(exception or b"")
+        report.step = step
         self._end(report)
 
     def take(self) -> Batch:

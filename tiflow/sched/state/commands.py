@@ -163,6 +163,7 @@ class TaskEvent(Record, frozen=True):
     cpu_us: int = 0  #: CPU time of all tasks together
     memory_bytes: int = 0  #: highest resident memory of a task
     exception: bytes = b""  #: what each of the failed tasks has raised, as an encoded `model.Result`
+    step: int = 0  #: the step that the process of a workflow was running when it died
 
 
 class TaskEvents(Record, frozen=True, tag=7):
