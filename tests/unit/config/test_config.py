@@ -16,7 +16,7 @@ from tiflow.config.settings import prepare_data_dir
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.masking import masked_settings
-from tiflow.spec.model import DEFAULT_RETRY, RetryPolicy
+from tiflow.spec.model import MEMBER_RETRY, RetryPolicy
 
 ROOT = Path(__file__).parents[3]
 
@@ -103,7 +103,7 @@ def test_the_retry_policy_comes_from_the_file_or_is_the_default(tmp_path: Path):
     text = "[job-backoff]\ninitial-interval = '2s'\nmultiplier = 2\nmax-interval = '1m'\nmax-try-time = 9"
     path = write(tmp_path, text + "\nreset-interval = '3m'\n")
 
-    assert load_master(None).job_backoff.policy() == DEFAULT_RETRY
+    assert load_master(None).job_backoff.policy() == MEMBER_RETRY
     assert load_master(path).job_backoff.policy() == RetryPolicy(9, 2, 2, 60, 180)
 
 
@@ -145,7 +145,7 @@ def test_peers_can_be_one_list_or_repeated_options():
         ),
         ("keepalive-ttl = '5'", ['keepalive-ttl = "5"', "is not a duration"]),
         ("[job-backoff]\nmultiplier = 0.9", ["job-backoff.multiplier = 0.9", "must be between 1 and 10"]),
-        ("[job-backoff]\nmax-try-time = 0", ["job-backoff.max-try-time = 0", "must be between 1 and 600"]),
+        ("[job-backoff]\nmax-try-time = -1", ["job-backoff.max-try-time = -1", "must be between 0 and"]),
         (
             "[job-backoff]\ninitial-interval = '2h'",
             ['job-backoff.initial-interval = "2h"', "must be between 0ms and 1h"],
