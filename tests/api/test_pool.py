@@ -107,7 +107,7 @@ def test_many_calls_are_few_groups_and_their_results_are_dropped(client: tiflow.
         info = client.get(pool.id)
         groups = int(info.groups[-1].name.removeprefix("square-"))
 
-        assert info.type == "pool"
+        assert info.type == "calls"
         assert info.total == info.succeeded == 2_501
         assert info.dropped.total >= 2_000, "their group was dropped"
         assert groups < 100

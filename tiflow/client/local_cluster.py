@@ -85,7 +85,7 @@ class LocalCluster:
         """Stop the cluster, and name the jobs that are lost with it."""
         masters.refused_s = 0
         try:
-            jobs = [job for job in _unfinished_jobs(masters) if job.type != "pool"]  # their futures are canceled
+            jobs = [job for job in _unfinished_jobs(masters) if job.type != "calls"]  # their futures are canceled
             if jobs:
                 _say(f"the local cluster stops and drops its unfinished jobs: {_describe(jobs)}")
         except TiflowError as error:
@@ -102,7 +102,7 @@ class LocalCluster:
 def _unfinished_jobs(masters: MasterChannel) -> list[JobInfo]:
     """The job that holds the calls of another process stays open while it has none, and then does not count."""
     jobs = find_jobs(masters, _UNFINISHED, LIST_MAX, 0)
-    return [job for job in jobs if job.type != "pool" or job.total > job.succeeded + job.failed + job.canceled]
+    return [job for job in jobs if job.type != "calls" or job.total > job.succeeded + job.failed + job.canceled]
 
 
 def _can_continue(masters: MasterChannel, job: JobInfo) -> bool:

@@ -145,12 +145,12 @@ class JobInfo(Struct, frozen=True):
     @property
     def long_running(self) -> bool:
         """Whether the job has a job master."""
-        return self.type not in ("python", "command", "pool", "workflow", "")
+        return self.type not in ("python", "command", "calls", "workflow", "")
 
     @property
     def has_members(self) -> bool:
         """Whether this is a long-running job, with a job master and workers."""
-        return self.type not in ("command", "python", "pool")
+        return self.type not in ("command", "python", "calls")
 
     @property
     def ended(self) -> bool:

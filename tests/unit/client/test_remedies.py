@@ -90,7 +90,7 @@ def test_a_build_is_shown_at_once(monkeypatch, capsys):
 
 
 def test_a_pool_shows_the_build_of_each_executor_once(capsys):
-    output, builds = ShownOutput(Mock(), 1), "builds the environment"
+    output, builds = ShownOutput(Mock()), "builds the environment"
 
     for line in ("e1 fetches 1MiB", f"e1 {builds}", f"e1 {builds} (and 1 more)", "e2 fetches 2MiB", f"e2 {builds}"):
         output.show_preparations([line])

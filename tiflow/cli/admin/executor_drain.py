@@ -166,6 +166,6 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
 
 def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, Ended]]":
     for job in jobs:
-        if job.result_rows and job.type != "pool":  # a pool fetches its results at once
+        if job.result_rows and job.type != "calls":  # a pool fetches its results at once
             with suppress(NotFound):  # deleted in the meantime
                 yield from ((job.id, row) for row in client.history(job.id))

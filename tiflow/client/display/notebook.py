@@ -78,7 +78,7 @@ def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
 
 
 def _job_table(job: JobInfo) -> Table:
-    groups = job.groups if len(job.groups) <= ROWS_MAX and job.type != "pool" else ()
+    groups = job.groups if len(job.groups) <= ROWS_MAX and job.type != "calls" else ()
     named: list[tuple[str, Any]] = [(group.name, group) for group in groups] or [("tasks", job)]
     rows = [
         Row(name, one.total, one.running, one.succeeded, one.failed, one.canceled + one.skipped)

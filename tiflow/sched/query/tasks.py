@@ -39,12 +39,12 @@ def progress(state: Tables, job: Job) -> Progress:
 
 
 def job_type(job: Job) -> str:
-    """Return the type of a framework job; for other jobs "workflow", "pool", "command" or "python"."""
+    """Return the type of a framework job; for other jobs "workflow", "calls", "command" or "python"."""
     work = job.spec.groups[0].work if job.spec.groups else None
     if isinstance(work, Framework):
         return work.type
     if job.spec.open:
-        return "workflow" if job.spec.durable else "pool"
+        return "workflow" if job.spec.durable else "calls"
     return "command" if isinstance(work, Command) else "python"
 
 

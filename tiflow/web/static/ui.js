@@ -66,7 +66,7 @@ export function countsOf(job) {
   return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
 }
 
-export const isLongRunning = (job) => !["command", "python", "pool", "workflow"].includes(job.type);
+export const isLongRunning = (job) => !["command", "python", "calls", "workflow"].includes(job.type);
 export const isWorkflow = (job) => job.type === "workflow";
 
 /** Return the main reason why the tasks of a job wait, without their number. */

@@ -132,7 +132,7 @@ function clone(job) {
 }
 
 export function JobActions({ job }) {
-  const isPool = job.type === "pool";
+  const isPool = job.type === "calls";
   const canRetry = !isPool && !isLongRunning(job) && ["failed", "canceled"].includes(job.state);
   const takesSignals = isWorkflow(job) && !job.ended_at_ms;
   return html`

@@ -168,7 +168,7 @@ function TaskSummary({ job, query, specs }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
   const hasMembers = isLongRunning(job);
-  const isBatch = !hasMembers && job.type !== "pool";
+  const isBatch = !hasMembers && job.type !== "calls";
   const showsError = job.error && (!counts.failed || counts.canceled > 0);
   const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
   const why = job.waiting

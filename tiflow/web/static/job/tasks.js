@@ -31,7 +31,7 @@ export const GroupSelect = ({ job, group }) =>
 
 export const NoTasks = ({ job }) =>
   html`<${Empty} title="There are no tasks to show">
-    ${job.type === "pool" && "A pool forgets its calls when their results have been read."}
+    ${job.type === "calls" && "Calls that have succeeded are only counted once their results have been read."}
   <//>`;
 
 const tookCell = ({ duration_ms, missing }) =>

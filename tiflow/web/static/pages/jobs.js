@@ -69,7 +69,7 @@ function Filters({ query, list }) {
     ["", "All", count([...STATES.values()].flat())],
     ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),
   ];
-  const types = new Set(["command", "python", "pool", ...(list?.jobs ?? []).map((job) => job.type)]);
+  const types = new Set(["command", "python", "calls", ...(list?.jobs ?? []).map((job) => job.type)]);
   const minuteMs = now.peek() - (now.peek() % 60000);
   const times = new Map(Object.entries(HOURS).map(([text, hours]) => [`${minuteMs - hours * 3600000}`, text]));
   if (query.since) times.set(query.since, `Since ${absolute(countIn(query.since, minuteMs))}`);

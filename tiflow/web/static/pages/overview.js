@@ -136,7 +136,7 @@ function Capacity({ slots, executors, raft: { masters } }) {
 function progressCell(job) {
   const counts = countsOf(job);
   if (isWorkflow(job)) return html`<span class="muted">${counts.running ? `${counts.running} running` : "–"}</span>`;
-  if (isLongRunning(job) || job.type === "pool") return html`<span class="muted">${counts.running} running</span>`;
+  if (isLongRunning(job) || job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;
   return html`<${Progress} of=${counts} />`;
 }
 
