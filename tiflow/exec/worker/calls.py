@@ -103,7 +103,7 @@ class Calls:
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
             reason = describe_with(error, hints.add_note(error))
-            raise InitializerFailed(f"the initializer of the pool failed: {reason}") from None
+            raise InitializerFailed(f"the initializer failed: {reason}") from None
         self._initialized = True
 
     def _function(self, pickled: bytes, loader: script.Loader) -> Function:

@@ -108,9 +108,7 @@ function Byline({ job, specs }) {
 function Body({ job, query }) {
   const current = tabsOf(job).find((one) => one.tab === query.tab) ?? TABS[0];
   const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
-  const poolHint = "In a pool, exceptions go to the caller. A call that has raised one counts as succeeded here.";
   return html`<${Byline} job=${job} specs=${specs} />
-    <${Note}>${job.type === "calls" && poolHint}<//>
     <${Tabs} job=${job} current=${current} />
     <${current.view} job=${job} query=${query} specs=${specs} />`;
 }
