@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, ClassVar, Self
 
-from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
 from tiflow.client import checkpoints, client, handle, schedules
@@ -83,7 +82,6 @@ class Client(Wrapper, of=client.Client):
     @wraps(client.Client.__init__)  # type: ignore[misc]
     def __init__(self, *args: Any, **options: Any) -> None:
         sync = client.Client(*args, **options)
-        sync._masters.open_channel = cancel.Channel
         self._threads = Threads()
         super().__init__(sync, self)
 

@@ -113,7 +113,7 @@ class Connection:
         self._own_blobs: Blobs | None = None
         self._own_calls: Pools | None = None
         self._lock = threading.RLock()
-        self._pid, self._task = os.getpid(), own_task()
+        self._task = own_task()
         self._blocks = 0  #: open `with` blocks
         self._is_closed = False
         after_fork(self._leave_work_to_parent)
@@ -191,8 +191,7 @@ class Connection:
                 local, self._local = self._local, None
             if local is not None:
                 local.stop(self._masters)
-            if self._pid == os.getpid():  # gRPC would wait for threads that a forked child does not have
-                self._masters.close()
+            self._masters.close()
 
     def _close_after(self, error: BaseException | None) -> None:
         """Close the connection at the end of a block or of the program, which `error` may have caused."""

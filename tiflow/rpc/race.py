@@ -1,9 +1,9 @@
 """Calls that any master can answer, and for which a person waits."""
 
+import queue
 import time
 from collections.abc import Callable
 from math import inf
-from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 import grpc
@@ -29,7 +29,7 @@ def race(
     first = masters.preferred
     waiting = list(dict.fromkeys((first, *masters.addresses)))
     calls: dict[str, Any] = {}
-    done: SimpleQueue[str] = SimpleQueue()
+    done: queue.Queue[str] = queue.Queue()
     replies: list[tuple[str, Reply]] = []
     timeout_s = min(timeout_s, masters.timeout_s)
     limit_s, until_s = min(timeout_s, ATTEMPT_S_MAX), time.monotonic() + timeout_s
@@ -43,7 +43,7 @@ def race(
             try:
                 address = done.get(timeout=HEAD_START_S if waiting else max(0.0, until_s - time.monotonic()))
                 reply = api.decode_reply(kind, calls.pop(address).result())
-            except Empty:
+            except queue.Empty:
                 if not waiting:
                     break
             except grpc.RpcError as failure:

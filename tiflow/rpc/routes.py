@@ -6,7 +6,6 @@ another process. So a client first probes the address. Unless the expected execu
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from tiflow.base.startup import Deferred
+from tiflow.base.systems import after_fork
 from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import Route
@@ -27,10 +27,6 @@ else:  # most commands do not need it
 PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
 PROBE_S_MAX = 5.0
 PROBE_AGAIN_S = 10.0
-#: gRPC keeps connecting to executors that can never be reached
-_DIRECT_OPTIONS = (("grpc.max_reconnect_backoff_ms", 10_000),)
-#: a separate connection, so that a download does not delay the renewal of a pool's lease
-_RELAY_OPTIONS = (("grpc.use_local_subchannel_pool", 1),)
 
 
 def through_masters(addresses: Iterable[str]) -> list[Route]:
@@ -51,7 +47,7 @@ class _Probe:
         """Whether this executor has answered. Waits at most until `within_s` after the start of the probe."""
         if self._uid is None:
             left_s = max(0.0, self.began_s + within_s - time.monotonic())
-            with suppress(grpc.RpcError, grpc.FutureTimeoutError, grpc.FutureCancelledError):
+            with suppress(grpc.RpcError, TimeoutError):
                 self._uid = pb.IdentifyReply.FromString(self._reply.result(left_s)).uid
         return self._uid == uid
 
@@ -61,10 +57,13 @@ class Router:
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
-        self._lock = threading.Lock()
         self._probes: dict[str, _Probe] = {}  #: by address
+        after_fork(self._forget_probes)
         self._was_direct = True  #: whether the last executor was found; if not, the next probe is not awaited
         self.last_relay = ""  #: address of the master that has relayed last
+
+    def _forget_probes(self) -> None:
+        self._probes = {}
 
     def routes(self, target: Route, ticket: Callable[[], bytes]) -> Iterator[Route]:
         """Yield the routes to `target`, best first. `ticket` returns a valid ticket, which a new probe needs."""
@@ -84,9 +83,7 @@ class Router:
             yield target
 
     def channel(self, route: Route) -> Any:
-        if route.is_master:
-            return self._masters.channel(route.address, _RELAY_OPTIONS)
-        return self._masters.channel(route.address, _DIRECT_OPTIONS, to_master=False)
+        return self._masters.channel(route.address, to_master=route.is_master)
 
     def succeeded(self, route: Route) -> None:
         if route.is_master:
@@ -97,12 +94,11 @@ class Router:
         self._probes.pop(route.address, None)
 
     def _probe(self, target: Route, ticket: Callable[[], bytes]) -> _Probe:
-        with self._lock:
-            probe = self._probes.get(target.address)
-            if probe is not None:
-                is_recent = time.monotonic() <= probe.began_s + PROBE_AGAIN_S
-                if is_recent or probe.finds(target.holder, 0):
-                    return probe
-            probe = _Probe(self.channel(target), ticket())
-            self._probes[target.address] = probe
-            return probe
+        probe = self._probes.get(target.address)
+        if probe is not None:
+            is_recent = time.monotonic() <= probe.began_s + PROBE_AGAIN_S
+            if is_recent or probe.finds(target.holder, 0):
+                return probe
+        probe = _Probe(self.channel(target), ticket())
+        self._probes[target.address] = probe
+        return probe

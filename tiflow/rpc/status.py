@@ -20,6 +20,7 @@ from tiflow.errors import (
 
 ERROR_KEY = "tiflow-error"  #: key in the trailing metadata for the class of the error
 DETAILS_BYTES_MAX = 2_000  #: length of an error's text; gRPC drops replies with more than 8 KiB in percent-encoding
+UNSENT = "failed to connect to all addresses"  #: begins the details of a call that has not left this process
 LEADER_KEY = "tiflow-leader"  #: key in the trailing metadata for the leader's address of NotLeader
 
 
@@ -51,7 +52,7 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
     if kind is not None:
         return kind(details)
     if code in _PERHAPS:
-        unsent = details.startswith("failed to connect to all addresses")
+        unsent = details.startswith(UNSENT)
         return OutcomeUnknown(reason(details)) if write and not unsent else Unavailable(reason(details))
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return FailedPrecondition(

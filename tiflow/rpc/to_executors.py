@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import io
-import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -67,7 +66,6 @@ class ExecutorChannels:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._router = Router(masters)
-        self._asking = threading.Lock()  #: the threads of a pool would all ask the masters for the same thing
         self._uids: dict[str, str] = {}  #: of executors by address, according to the masters
         self._tickets: dict[tuple[str, int], bytes] = {}  #: by the uids of executor and job
 
@@ -236,7 +234,7 @@ class ExecutorChannels:
         ticket = self._tickets.get(key, b"")
         if ticket:
             return ticket
-        with self._asking, suppress(FailedPrecondition, Unavailable):
+        with suppress(FailedPrecondition, Unavailable):
             if len(self._tickets) >= TICKETS_MAX:
                 self._tickets = {}
             ticket = self._tickets.get(key) or self._masters.call(
@@ -246,14 +244,13 @@ class ExecutorChannels:
         return ticket
 
     def _uid_at(self, address: str) -> str:
-        with self._asking:
-            uid = self._uids.get(address)
-            if uid:
-                return uid
-            executors = self._masters.call(api.ListExecutors())
-            oldest_first = sorted(executors, key=lambda executor: executor.incarnation)
-            self._uids = {executor.address: executor.uid for executor in oldest_first}
-            return self._uids.get(address, "")
+        uid = self._uids.get(address)
+        if uid:
+            return uid
+        executors = self._masters.call(api.ListExecutors())
+        oldest_first = sorted(executors, key=lambda executor: executor.incarnation)
+        self._uids = uids = {executor.address: executor.uid for executor in oldest_first}
+        return uids.get(address, "")
 
 
 def _route_error(route: Route, failure: grpc.RpcError) -> TiflowError:

@@ -28,11 +28,11 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
+from tiflow.rpc.channel import Channel
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
-from tiflow.rpc.options import Option, channel_options
 from tiflow.rpc.server import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
-from tiflow.security.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint
+from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 
 Reply = TypeVar("Reply")
@@ -90,11 +90,9 @@ class MasterChannel:
         self._without_token = () if self.uses_tls else ((USER, own_name().encode()),)
         if renewal:
             self._without_token = ((RENEWS, renewal),)
-        self._lock = threading.Lock()
-        self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
-        self._channels: dict[tuple[object, ...], Any] = {}  #: by the arguments of `channel`
+        self._channels: dict[tuple[str, bool], Channel] = {}  #: by the arguments of `channel`
         self._stamp = 0  #: of the certificates with which `_channels` were opened
-        self._replaced: list[Any] = []  #: the channels of the previous certificates, which may still have calls
+        self._replaced: list[Channel] = []  #: the channels of the previous certificates, which may still have calls
         self.times_closed = 0  #: lets a caller see that `close` has ended its call
         self.gone = ""  #: why the cluster will never answer again; "": it may answer
         self.preferred = self.addresses[0]  #: address of the master that is tried first
@@ -191,7 +189,7 @@ class MasterChannel:
     def _prefer_leader(self, channels: dict[str, Any]) -> None:
         """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
         for address, channel in channels.items():
-            with suppress(grpc.RpcError, TiflowError, ValueError):  # ValueError: the channel was closed
+            with suppress(grpc.RpcError, TiflowError):
                 call = channel.unary_unary(api.path(api.RaftStatus))
                 reply = call(
                     api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
@@ -261,10 +259,8 @@ class MasterChannel:
         return self._tls
 
     def close(self) -> None:
-        with self._lock:
-            channels = [*self._channels.values(), *self._replaced]
-            self._channels, self._replaced = {}, []
-            self.times_closed += 1
+        channels = [*self._channels.copy().values(), *self._replaced]
+        self.times_closed += 1
         for channel in channels:
             channel.close()
 
@@ -276,22 +272,21 @@ class MasterChannel:
     ) -> None:
         self.close()
 
-    def channel(self, address: str, changes: tuple[Option, ...] = (), *, to_master: bool = True) -> Any:
+    def channel(self, address: str, *, to_master: bool = True) -> Channel:
         """Return a channel to a master or an executor. This is the one cache of all channels of a client.
 
-        `changes` are the gRPC options that differ from the defaults."""
+        It has no lock, which another thread could hold during a fork."""
         if self.gone:
             raise FailedPrecondition(self.gone)
-        tls = self.tls  # not under the lock, which `close` needs
+        tls = self.tls
         stamp = tls.stamp() if tls else 0
-        key = address, changes, to_master
-        with self._lock:
-            if stamp != self._stamp:  # a channel keeps the certificates with which it was opened
-                self._replaced = list(self._channels.values())
-                self._channels, self._stamp = {}, stamp
-            if key not in self._channels:
-                self._channels[key] = self.open_channel(address, tls, channel_options(changes), to_master=to_master)
-            return self._channels[key]
+        if stamp != self._stamp:  # a channel keeps the certificates with which it was opened
+            self._replaced = list(self._channels.copy().values())
+            self._channels, self._stamp = {}, stamp
+        channel = self._channels.get((address, to_master))
+        if channel is None:
+            channel = self._channels.setdefault((address, to_master), Channel(address, tls, to_master=to_master))
+        return channel
 
 
 class _Attempts:

@@ -14,6 +14,7 @@ import re
 import socket
 import ssl
 import sys
+import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -293,9 +294,20 @@ class Tls(Struct, tag=True, dict=True):
         if self.cert_path and sys.platform != "linux":  # a client
             context.load_cert_chain(self.cert_path, self.key_path)
         elif self.cert_path:
-            with open(memory_file("tiflow-key"), "wb", buffering=0) as file:  # `ssl` reads keys only from files
-                file.write(b"\n".join((files.key, files.chain)))
-                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+            _load_chain(context, files)
+        return context
+
+    def grpc_context(self) -> ssl.SSLContext:
+        """Return a context for a gRPC port, which requires the guest certificate of a client that has no other."""
+        context = self.context(server_side=False)
+        context.set_alpn_protocols(["h2"])
+        if not self.cert_path and sys.platform == "linux":
+            _load_chain(context, self._files())
+        elif not self.cert_path:
+            with tempfile.TemporaryDirectory() as directory:  # the key of the guest is no secret
+                path = Path(directory, "guest.pem")
+                path.write_bytes(b"\n".join((guest.key(), guest.CERTIFICATE)))
+                context.load_cert_chain(path)
         return context
 
     def explain(self, address: str, details: str) -> str:
@@ -509,6 +521,12 @@ def add_port(server: grpc.aio.Server, address: str, tls: Tls | None) -> int:
         return int(server.add_secure_port(address, tls.server_credentials()))
     except RuntimeError:
         return 0
+
+
+def _load_chain(context: ssl.SSLContext, files: _Files) -> None:
+    with open(memory_file("tiflow-key"), "wb", buffering=0) as file:  # `ssl` reads keys only from files
+        file.write(b"\n".join((files.key, files.chain)))
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 
 def _log() -> Any:

@@ -31,7 +31,7 @@ class Network:
 
     def _reply(self, timeout_s: float) -> bytes:
         if not self.uid:
-            raise grpc.FutureTimeoutError
+            raise TimeoutError
         return pb.IdentifyReply(uid=self.uid).SerializeToString()
 
 

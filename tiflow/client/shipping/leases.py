@@ -52,9 +52,11 @@ class Leases:
             self._interval_s = lease_ms / 1e3 / RENEWALS
             self._held[lease.id] = request, weakref.ref(lease)
             weakref.finalize(lease, self._dropped.put, lease.id).atexit = False
-            if not self._is_running:
-                self._is_running, self._renewed_at_s = True, time.time()
-                threading.Thread(target=self._run, name="tiflow-leases", daemon=True).start()
+            if self._is_running:
+                return
+            self._is_running, self._renewed_at_s = True, time.time()
+        # not under the lock, which may be older than the patches of gevent, and would then block all greenlets
+        threading.Thread(target=self._run, name="tiflow-leases", daemon=True).start()
 
     def may_have_expired(self, lease: Lease) -> bool:
         return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
@@ -70,7 +72,7 @@ class Leases:
                 with suppress(queue.Empty):
                     ids += (self._dropped.get_nowait(),)
             ended = tuple(id for id in ids if self._held.pop(id, None))
-        with suppress(TiflowError, ValueError):  # ValueError: another thread has closed the channel
+        with suppress(TiflowError):
             for start in range(0, len(ended), BLOBS_PER_REQUEST):
                 self._masters.call(api.RenewLeases(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
         return bool(ended)
@@ -91,7 +93,7 @@ class Leases:
                     return
             if time.monotonic() >= renewed_s + self._interval_s:
                 renewed_s = time.monotonic()
-                with suppress(TiflowError, ValueError):
+                with suppress(TiflowError):
                     self._renew()
 
     def _renew(self) -> None:

@@ -1,0 +1,87 @@
+"""Clients in programs that fork or use gevent."""
+
+import os
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
+
+import pytest
+
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster
+
+pytestmark = pytest.mark.tier(2)
+LONG_S = 40 * SLOWDOWN
+
+FORKS = """
+import os, sys, threading, time, tiflow
+client = tiflow.connect()
+job = tiflow.workflow(lambda: "done").start()
+slow = tiflow.task(time.sleep).submit(1)
+assert job.result() == "done"
+def read():
+    while True:
+        job.info()
+for _ in range(3):
+    threading.Thread(target=read, daemon=True).start()
+for number in range(200):
+    if not os.fork():
+        assert job.info().state == "succeeded"
+        if number % 50:
+            os._exit(0)
+        assert tiflow.task(abs).submit(-number).result() == number
+        sys.exit()
+    assert os.wait()[1] == 0
+assert slow.result() is None
+"""
+
+GEVENT = """
+import time, tiflow
+tiflow.connect()
+from gevent import monkey; monkey.patch_all()
+import gevent
+ticks = []
+def tick():
+    while True:
+        ticks.append(gevent.sleep(0.01))
+gevent.spawn(tick)
+slow = tiflow.task(lambda: __import__("time").sleep(0.5))
+for start in (slow.submit, tiflow.workflow(lambda: tiflow.sleep(0.5)).start):
+    pending = start()
+    ticks.clear()
+    assert pending.result() is None
+    assert len(ticks) > 2
+"""
+
+
+@pytest.mark.parametrize("script", [FORKS, GEVENT], ids=["forks_during_calls", "gevent"])
+def test_calls_and_jobs_work(cluster: Cluster, script: str):
+    environment = os.environ | cluster.client_environment()
+    subprocess.run([sys.executable, "-c", script], env=environment, check=True, timeout=LONG_S)
+
+
+@pytest.mark.parametrize("kind", ["sync", "gthread", "gevent", "uvicorn.workers.UvicornWorker"])
+def test_the_workers_of_gunicorn_use_the_connection_of_their_parent(cluster: Cluster, kind: str):
+    app = "web_app:asgi" if "uvicorn" in kind else "web_app:wsgi"
+    with socket.create_server(("127.0.0.1", 0)) as port:
+
+        def get(_: int) -> bytes:
+            connection = HTTPConnection(*port.getsockname(), timeout=LONG_S)
+            connection.request("GET", "/")
+            try:
+                return connection.getresponse().read()
+            finally:
+                connection.close()
+
+        with subprocess.Popen(
+            [sys.executable, "-m", "gunicorn", "--preload", "-k", kind, "-b", f"fd://{port.fileno()}", app],
+            cwd=REPOSITORY / "tests/support/work",
+            env=os.environ | cluster.client_environment(),
+            pass_fds=[port.fileno()],
+        ) as server:
+            try:
+                with ThreadPoolExecutor() as threads:
+                    assert list(threads.map(get, range(3))) == [b"hello 1"] * 3
+            finally:
+                server.terminate()

@@ -1,0 +1,418 @@
+"""The gRPC channel of clients, built on h2 and Python's sockets.
+
+grpcio runs native threads, which a forked child lacks and which gevent cannot schedule. This channel has no thread
+and no shared lock: each call takes a connection for itself, and the calling thread reads and writes it. A forked
+child closes its copies of the sockets. The interface is the part of `grpc.Channel` that clients use.
+"""
+
+import base64
+import math
+import socket
+import ssl
+import struct
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from functools import partial
+from typing import Any, Self, TypeAlias
+from urllib.parse import unquote
+
+from grpc import RpcError, StatusCode
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import H2Error
+from h2.settings import SettingCodes
+
+from tiflow.base.systems import after_fork
+from tiflow.base.values import address_host, address_port
+from tiflow.rpc.options import MESSAGE_BYTES_MAX
+from tiflow.rpc.status import UNSENT
+from tiflow.security.principal import MASTER_HOST
+from tiflow.security.tls import Tls
+
+Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
+
+CONNECT_S = 2.0  #: time limit for each step of a connection attempt
+PING_S, PONG_S = 5.0, 4.0  #: a call pings a silent server after the first time, and fails after the second
+IDLE_S_MAX = 20.0  #: an older connection is not reused, because firewalls drop idle connections silently
+IDLE_MAX = 16  #: connections that a channel keeps for later calls
+READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
+_PREFIX = struct.Struct(">BI")  #: of a gRPC message: whether it is compressed, and its size
+_CODES = {str(code.value[0]): code for code in StatusCode}
+_CONFIG = H2Configuration(validate_outbound_headers=False, validate_inbound_headers=False, header_encoding="latin-1")
+
+
+class CallError(RpcError):  # type: ignore[misc]
+    """The status of a failed call."""
+
+    def __init__(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
+        super().__init__(code, details)
+        self._code, self._details, self._metadata = code, details, metadata
+
+    def code(self) -> StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return self._details
+
+    def trailing_metadata(self) -> Metadata:
+        return self._metadata
+
+
+class _Connection:
+    """An HTTP/2 connection, which one thread uses at a time. Its methods raise OSError and H2Error.
+
+    TLS runs on memory buffers, so that another thread can safely shut down the plain socket to cancel a call.
+    """
+
+    def __init__(self, address: str, timeout_s: float) -> None:
+        self.socket = socket.create_connection((address_host(address), address_port(address)), timeout_s)
+        weakref.finalize(self, self.socket.close).atexit = False
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.http = H2Connection(_CONFIG)
+        self.used_s = time.monotonic()
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+
+    def shake_hands(self, context: ssl.SSLContext | None, host: str, timeout_s: float) -> None:
+        if context is not None:
+            self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+            while True:
+                with suppress(ssl.SSLWantReadError):
+                    self._tls.do_handshake()
+                    break
+                self._write(self._outgoing.read())
+                self._incoming.write(self._read(timeout_s))
+        self.http.initiate_connection()
+        settings = {SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES, SettingCodes.MAX_FRAME_SIZE: READ_BYTES}
+        self.http.update_settings({**settings})
+        self.http.increment_flow_control_window(WINDOW_BYTES)
+        while self.http.local_settings.initial_window_size != WINDOW_BYTES:  # until the server has agreed
+            self.receive(timeout_s)
+
+    def flush(self) -> None:
+        data = self.http.data_to_send()
+        if data and self._tls is not None:
+            self._tls.write(data)
+            data = self._outgoing.read()
+        self._write(data)
+
+    def receive(self, timeout_s: float) -> list[events.Event]:
+        """Send what is pending, and return the events of the next bytes that arrive."""
+        self.flush()
+        data = self._read(timeout_s)
+        if self._tls is not None:
+            self._incoming.write(data)
+            parts = []
+            with suppress(ssl.SSLWantReadError):
+                while part := self._tls.read(READ_BYTES):
+                    parts.append(part)
+            data = b"".join(parts)
+        if data.startswith(b"HTTP/1.") and self.http.local_settings.initial_window_size != WINDOW_BYTES:
+            raise ConnectionError("it is an http1.x server")
+        received = self.http.receive_data(data)
+        for event in received:
+            if isinstance(event, events.DataReceived):
+                self.http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+        return received
+
+    def is_reusable(self) -> bool:
+        if time.monotonic() - self.used_s > IDLE_S_MAX or type(self.socket) is not socket.socket:
+            return False  # gevent replaces the class, and an older socket would block all greenlets
+        try:
+            while not any(isinstance(event, events.ConnectionTerminated) for event in self.receive(0)):
+                pass
+        except BlockingIOError:
+            return True
+        except (OSError, H2Error):
+            return False
+        return False
+
+    def _read(self, timeout_s: float) -> bytes:
+        self.socket.settimeout(timeout_s)
+        data = self.socket.recv(READ_BYTES)
+        if not data:
+            raise ConnectionError("Socket closed")
+        return data
+
+    def _write(self, data: bytes) -> None:
+        left = memoryview(data)
+        while left:
+            self.socket.settimeout(PING_S + PONG_S)
+            try:
+                left = left[self.socket.send(left) :]
+            except TimeoutError:
+                raise ConnectionError("the server accepts no data") from None
+
+
+class Channel:
+    """Calls to one server. With TLS and `to_master`, the server must be a master. Thread-safe."""
+
+    def __init__(self, address: str, tls: Tls | None, *, to_master: bool = True) -> None:
+        self.address, self.tls = address, tls
+        self._host = MASTER_HOST if to_master else address_host(address)
+        self._context: ssl.SSLContext | None = None
+        self._idle: list[_Connection] = []
+        self._connections: dict[int, weakref.ref[_Connection]] = {}  #: also the ones in use
+        self._calls: dict[int, weakref.ref[Call]] = {}
+        after_fork(self._close_sockets)
+
+    def unary_unary(self, path: str) -> "_Unary":
+        return _Unary(partial(Call, self, path))
+
+    def unary_stream(self, path: str, **_: Any) -> Callable[..., "Call"]:
+        return partial(Call, self, path)
+
+    def close(self) -> None:
+        """Cancel all calls, and close all connections."""
+        for call in _living(self._calls):
+            call.cancel()
+        self._idle.clear()
+
+    def _close_sockets(self) -> None:
+        """Close the copies that a forked child has. Sending anything would corrupt the connections of its parent."""
+        for connection in _living(self._connections):
+            connection.socket.close()
+        self._idle.clear()
+
+    def _take_connection(self, left_s: float) -> _Connection:
+        with suppress(IndexError):
+            while True:
+                connection = self._idle.pop()
+                if connection.is_reusable():
+                    return connection
+        timeout_s = min(CONNECT_S, left_s)
+        try:
+            if self.tls is not None and self._context is None:
+                self._context = self.tls.grpc_context()
+            connection = _Connection(self.address, timeout_s)
+            _remember(self._connections, connection)
+            connection.shake_hands(self._context, self._host, timeout_s)
+        except (OSError, H2Error, UnicodeError) as error:
+            raise CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: {_describe(error)}") from None
+        return connection
+
+
+def _remember(references: dict[int, weakref.ref[Any]], value: object) -> None:
+    """Unlike a WeakSet, this dict can be copied while other threads add to it."""
+    key = id(value)
+    references[key] = weakref.ref(value, lambda _: references.pop(key, None))
+
+
+def _living(references: dict[int, weakref.ref[Any]]) -> list[Any]:
+    return list(filter(None, (reference() for reference in references.copy().values())))
+
+
+def _describe(error: Exception) -> str:
+    """Describe a failed connection attempt in the words of grpcio, which `status.reason` knows."""
+    if isinstance(error, TimeoutError):
+        return "connection attempt timed out"
+    if isinstance(error, socket.gaierror | UnicodeError):
+        return "DNS resolution failed"
+    if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in (62, 64):  # a name or an IP address
+        return "handshake failed: hostname verification"
+    if isinstance(error, ssl.SSLError):
+        return f"handshake failed: {error}"
+    if isinstance(error, ConnectionResetError | BrokenPipeError):
+        return "Socket closed"
+    return str(error)
+
+
+class Call:
+    """Yields the replies to a request, which is sent at the first `next`. Any thread can cancel it."""
+
+    def __init__(
+        self, channel: Channel, path: str, request: bytes, timeout: float | None = None, metadata: Metadata = ()
+    ) -> None:
+        self._channel = channel
+        self._deadline_s = math.inf if timeout is None else time.monotonic() + timeout
+        self._connection: _Connection | None = None
+        self._stream = 0
+        self._reset_once = threading.Lock()  #: never released, so that only one thread resets the stream
+        self._buffer = bytearray()
+        self._status: dict[str, str] | None = None  #: the headers that have ended the call
+        self._headers: dict[str, str] = {}
+        self._is_canceled = self._is_reading = False
+        self._request, self._request_headers = request, _request_headers(channel, path, timeout, metadata)
+        _remember(channel._calls, self)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> bytes:
+        self._is_reading = True
+        try:
+            message = self._next_message()
+        except BaseException as error:
+            self._connection = None
+            if isinstance(error, OSError | H2Error):
+                self._check_wanted()
+                raise CallError(StatusCode.UNAVAILABLE, str(error)) from None
+            raise
+        finally:
+            self._is_reading = False
+        if message is None:
+            raise StopIteration
+        return message
+
+    def cancelled(self) -> bool:
+        return self._is_canceled
+
+    def cancel(self) -> None:
+        # A reader sets `_is_reading` before it checks `_is_canceled`, so it either stops by itself or is seen here.
+        self._is_canceled = True
+        is_reading, connection = self._is_reading, self._connection
+        if connection is None:
+            return
+        with suppress(OSError, H2Error):
+            if is_reading:
+                connection.socket.shutdown(socket.SHUT_RDWR)
+            elif self._reset_once.acquire(blocking=False):
+                self._connection = None
+                connection.http.reset_stream(self._stream, ErrorCodes.CANCEL)
+                connection.flush()
+                self._give_back(connection)
+
+    def _check_wanted(self) -> float:
+        """Return the time that is left. Raises CallError if there is none, or if the call was canceled."""
+        if self._is_canceled:
+            raise CallError(StatusCode.CANCELLED, "the call was canceled")
+        left_s = self._deadline_s - time.monotonic()
+        if left_s <= 0:
+            raise CallError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        return left_s
+
+    def _next_message(self) -> bytes | None:
+        if self._is_canceled:
+            self._check_wanted()
+        if not self._stream:
+            self._send()
+        while True:
+            if len(self._buffer) >= _PREFIX.size:
+                is_compressed, size = _PREFIX.unpack_from(self._buffer)
+                if is_compressed or size > MESSAGE_BYTES_MAX:
+                    raise CallError(StatusCode.RESOURCE_EXHAUSTED, f"the reply is too large: {size} bytes")
+                end = _PREFIX.size + size
+                if len(self._buffer) >= end:
+                    message = bytes(memoryview(self._buffer)[_PREFIX.size : end])
+                    del self._buffer[:end]
+                    return message
+            if self._status is not None:
+                self._check_status(self._status)
+                return None
+            self._receive()
+
+    def _check_status(self, status: dict[str, str]) -> None:
+        code = _CODES.get(status.get("grpc-status", ""), StatusCode.UNAVAILABLE)
+        if code is StatusCode.OK and self._buffer:
+            raise ConnectionError("the reply is incomplete")
+        if code is not StatusCode.OK:
+            details = status.get("grpc-message", f"the call ended with HTTP status {status.get(':status')}")
+            raise CallError(code, unquote(details), tuple(status.items()))
+
+    def _send(self) -> None:
+        if len(self._request) > MESSAGE_BYTES_MAX:
+            details = f"the request has {len(self._request)} bytes, which is larger than max {MESSAGE_BYTES_MAX}"
+            raise CallError(StatusCode.RESOURCE_EXHAUSTED, details)
+        self._connection = connection = self._channel._take_connection(self._check_wanted())
+        self._check_wanted()
+        http = connection.http
+        self._stream = http.get_next_available_stream_id()
+        http.send_headers(self._stream, self._request_headers)
+        left = memoryview(_PREFIX.pack(0, len(self._request)) + self._request)
+        while left and self._status is None:
+            size = min(len(left), http.local_flow_control_window(self._stream), http.max_outbound_frame_size)
+            if size <= 0:
+                self._receive(is_sent=False)
+                continue
+            http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left))
+            left = left[size:]
+            connection.flush()
+
+    def _receive(self, *, is_sent: bool = True) -> None:
+        connection = self._connection
+        if connection is None:
+            raise ConnectionError("Socket closed")
+        for event in self._wait(connection):
+            if getattr(event, "stream_id", 0) != self._stream or self._status is not None:
+                continue
+            if isinstance(event, events.DataReceived):
+                self._buffer += event.data
+            elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
+                self._headers.update(event.headers)  # type: ignore[arg-type]  # `_CONFIG` decodes them
+            elif isinstance(event, events.StreamEnded):
+                self._status = self._headers
+            elif isinstance(event, events.StreamReset):
+                raise ConnectionError("Connection reset: the server has dropped the call")
+        if self._status is not None:
+            self._connection = None
+            if is_sent and not self._is_canceled:
+                self._give_back(connection)
+
+    def _wait(self, connection: _Connection) -> list[events.Event]:
+        with suppress(TimeoutError):
+            return connection.receive(min(PING_S, self._check_wanted()))
+        connection.http.ping(bytes(8))
+        with suppress(TimeoutError):
+            return connection.receive(min(PONG_S, self._check_wanted()))
+        raise ConnectionError("no answer in time")
+
+    def _give_back(self, connection: _Connection) -> None:
+        connection.used_s = time.monotonic()
+        if len(self._channel._idle) < IDLE_MAX:
+            self._channel._idle.append(connection)
+
+
+def _request_headers(channel: Channel, path: str, timeout_s: float | None, metadata: Metadata) -> list[Any]:
+    headers: list[tuple[str, str | bytes]] = [
+        (":method", "POST"),
+        (":scheme", "http" if channel.tls is None else "https"),
+        (":path", path),
+        (":authority", channel.address),
+        ("te", "trailers"),
+        ("content-type", "application/grpc"),
+    ]
+    if timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
+        headers.append(("grpc-timeout", f"{math.ceil(timeout_s)}S"))
+    for key, value in metadata:
+        headers.append((key, base64.b64encode(value) if isinstance(value, bytes) else value))
+    return headers
+
+
+class _Unary:
+    """A method with a single reply."""
+
+    def __init__(self, new_call: Callable[..., Call]) -> None:
+        self._new_call = new_call
+
+    def __call__(self, request: bytes, **options: Any) -> bytes:
+        return _only_reply(self._new_call(request, **options))
+
+    def future(self, request: bytes, **options: Any) -> Future[bytes]:
+        """Make the call in a new thread. Canceling the future cancels the call."""
+        call = self._new_call(request, **options)
+        future: Future[bytes] = Future()
+        future.add_done_callback(lambda _: call.cancel())
+
+        def run() -> None:
+            with suppress(InvalidStateError):  # the future was canceled
+                try:
+                    future.set_result(_only_reply(call))
+                except CallError as error:
+                    future.set_exception(error)
+
+        threading.Thread(target=run, name="tiflow-call", daemon=True).start()
+        return future
+
+
+def _only_reply(call: Call) -> bytes:
+    reply = next(call, None)
+    if reply is None or next(call, None) is not None:
+        call.cancel()
+        raise CallError(StatusCode.INTERNAL, "the server did not send exactly one reply")
+    return reply
