@@ -266,11 +266,11 @@ async def test_a_new_job_imports_the_current_modules_in_its_path_before_standard
 # ---- worker processes
 
 
-async def test_a_worker_process_serves_one_job_and_is_reused_for_its_next_tasks(start, leader, tasks):
+async def test_a_worker_process_without_a_program_serves_the_tasks_of_one_job(start, leader, tasks):
     await start(leader)
 
     for placement in range(1, 7):
-        leader.assign(python(placement, "tasks:pid", 3, path=[tasks], job_uid=placement % 2))
+        leader.assign(python(placement, "tasks:pid", 3, path=[tasks], job_uid=1 + placement % 2))
         await leader.until(lambda placement=placement: len(leader.ends(placement)) == 3)
 
     odd, even = ({pid for p in range(start, 7, 2) for pid in leader.results(p).values()} for start in (1, 2))
