@@ -38,6 +38,7 @@ _AUTHORITY = re.compile(r"[^/?#]*")
 _HAS_PASSWORD = re.compile(r"""[^:'"\[]*:(?!PORT|\d*(?:[^\w%]|$))""")  #: a colon that is not followed by a port
 _BEFORE_HOST = re.compile(r"@(?=[\w-]+\.[\w.-]+(?::\d+)?[/?#])")
 _QUERY = r"""\?([^\s"'<>`#]+)"""
+_FRAGMENT = re.compile(r"""#(?!(?:egg|subdirectory|sha256)=[^&#]*+$)(?=[\w/.%~-]{1,64}=)([^\s"'<>`#]+)""")
 _BARE_QUERY = re.compile(rf"(?<=[\w/])(?=\?[\w.%~-]{{1,64}}=){_QUERY}")  #: libraries also quote only the path
 #: the paths of the usual webhooks, which are their secrets: Slack, Discord, Teams, Mattermost and Telegram
 _WEBHOOK_PATH = re.compile(
@@ -59,9 +60,9 @@ def escape(text: str, keep: str = "") -> str:
 
 
 def redact(text: str, url: str = "") -> str:
-    """Mask the login and the values of the query in each URL of a text, and the paths of known webhooks. A user name
-    can be a token, and signatures have many names, so all of them are masked. Call this before a text is shortened,
-    which could hide its URLs.
+    """Mask the login and the values of the query and of the fragment in each URL of a text, and the paths of known
+    webhooks. A user name can be a token, and signatures have many names, so all of them are masked. Call this before
+    a text is shortened, which could hide its URLs.
 
     Args:
         text: An error, a line of a log, or a URL.
@@ -90,7 +91,8 @@ def _redact_url(match: re.Match[str]) -> str:
         if end < 0:
             return f"://{MASK}"
         rest = MASK + rest[end:]
-    return "://" + re.sub(_QUERY, _redact_query, rest)
+    rest = re.sub(_QUERY, _redact_query, rest)
+    return "://" + _FRAGMENT.sub(_redact_query, rest)
 
 
 def _redact_query(match: re.Match[str]) -> str:
@@ -99,7 +101,7 @@ def _redact_query(match: re.Match[str]) -> str:
     for parameter in query.split("&"):
         name, _, value = parameter.partition("=")
         parameters.append(f"{name}={MASK}" if value.strip("=") else parameter and MASK)
-    return "?" + "&".join(parameters) + match[1][len(query) :]
+    return match[0][0] + "&".join(parameters) + match[1][len(query) :]
 
 
 class TiflowError(Exception):

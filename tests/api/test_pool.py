@@ -675,7 +675,6 @@ CELLS = [
     "OFFSET = 200\nprint(pool.submit(half, 8).result(30))",  # the call uses the new value of the global
     "try:\n    pool.submit(half, 7).result(30)\nexcept Odd as error:\n    print('odd', error)",
     "import functools\n@functools.cache\ndef offset():\n    return OFFSET",
-    "print(*set(pool.map(lambda _: offset(), range(20))))\nOFFSET = 300\noffset.cache_clear()",
     "print(*set(pool.map(lambda _: offset(), range(20))))",
     "Odd.__len__ = lambda self: 0\nprint(*set(pool.map(lambda _: bool(Odd()), range(20))))",
     "try:\n    pool.submit(half, 7).result(30)\nexcept Odd as error:\n    print('false, but raised')",
@@ -694,7 +693,7 @@ def test_a_pool_can_be_used_in_a_notebook(cluster: Cluster, tmp_path: Path):
 
     shown = run_python(cluster, "-c", notebook, cwd=tmp_path).splitlines()
 
-    assert shown == ["104", "204", "odd 7", "200", "300", "False", "false, but raised", "True", "1", "22"]
+    assert shown == ["104", "204", "odd 7", "200", "False", "false, but raised", "True", "1", "22"]
 
 
 def test_worker_processes_have_the_main_module_of_a_script(cluster: Cluster, tmp_path: Path):
@@ -875,11 +874,6 @@ def test_relative_imports_of_a_script_refer_to_its_package(cluster: Cluster, tmp
     )
 
     assert run_python(cluster, "-m", "app.main", cwd=tmp_path) == "own\n"
-
-
-def test_the_files_through_which_dask_shuffles_are_refused():
-    with pytest.raises(pickle.PicklingError, match="shuffle='tasks'"):
-        calls.dumps([type("File", (), {"__module__": "partd.file"})()])
 
 
 def test_exceptions_keep_their_slots():

@@ -52,13 +52,12 @@ if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
     from tiflow.client.shipping.uploads import Upload
-    from tiflow.python import calls, hints
+    from tiflow.python import calls
     from tiflow.rpc import tiflow_pb2 as pb
 else:  # most commands do not need them
     pb = Deferred("tiflow.rpc.tiflow_pb2")
     shipping = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
-    hints = Deferred("tiflow.python.hints")
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
 MEMBERS_POLL_S = 0.5  #: longest pause of a wait that shows the progress of a long-running job
@@ -644,7 +643,7 @@ class JobMethods(ClusterMethods, Connection):
         try:
             for result in collector.ordered() if ordered else collector.arrivals():
                 if not (outcomes or result.ok):
-                    raise TaskFailed(hints.with_own_versions(result.error), id, result.group, result.index)
+                    raise TaskFailed(result.error, id, result.group, result.index)
                 yield result
                 del result  # free its memory while waiting for the next one
         finally:

@@ -231,9 +231,7 @@ class Collector:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
             return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
-            from tiflow.python import hints
-
-            reason = describe_with(error, hints.for_result(error, data))
+            reason = describe_with(error, "")
             return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed")
 
     def _read_update(self) -> bool:

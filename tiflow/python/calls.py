@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import cloudpickle
 from msgspec import msgpack
 
-from tiflow.python import hints, json_copy, pickler, singletons, versions
+from tiflow.python import json_copy, pickler, singletons, versions
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
 from tiflow.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.raised import Raised
@@ -185,14 +185,7 @@ def decode(data: bytes) -> Any:
 def _load_extension(code: int, data: memoryview) -> Any:
     if code == RAISED:
         return msgpack.decode(data, type=Raised)
-    pickled = _decode_pickled(data)[1]
-    try:
-        return pickle.loads(pickled)
-    except Exception as error:
-        remedy = hints.for_result(error, bytes(pickled[: hints.SEARCHED_BYTES]))
-        if remedy:
-            error.add_note(f"tiflow: the result cannot be loaded here; {remedy}")
-        raise
+    return pickle.loads(_decode_pickled(data)[1])
 
 
 _decode_outcome = msgpack.Decoder(ext_hook=_load_extension).decode

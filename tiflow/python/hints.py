@@ -6,7 +6,6 @@ Only code that has failed gets here, so calls that succeed pay nothing.
 import os
 import re
 import sys
-import traceback
 from contextlib import suppress
 from functools import cache
 
@@ -15,11 +14,7 @@ from tiflow.spec.model import GroupSpec
 from tiflow.spec.packages import describe
 
 NAMED_MAX = 5  #: packages in one remedy
-SEARCHED_BYTES = 1 << 20  #: of a pickle, for the names of its modules
 _NOTE = "tiflow: "
-_DIFFER = "the versions of packages may differ: "
-_EXECUTOR = f"{_DIFFER}the executor has "
-_MODULE = re.compile(rb"\x8c[\x01-\x7f]([A-Za-z_]\w*)[\w.]*\x94")  #: a short string in a pickle
 
 
 def add_note(error: BaseException) -> str:
@@ -35,37 +30,9 @@ def add_note(error: BaseException) -> str:
     return remedy
 
 
-def for_load(error: BaseException, pickled: bytes) -> str:
-    """Return the remedy for a pickle that a worker process cannot load; "" if none is known."""
-    if isinstance(error, ModuleNotFoundError) and error.name and not _has_package(error.name):
-        return add_note(error)
-    if found := _versions(error, pickled):
-        return f"{_EXECUTOR}{found}; name those of the client in `env`"
-    return add_note(error)
-
-
-def for_result(error: BaseException, pickled: bytes) -> str:
-    """Return the remedy for a result that a client cannot load; "" if none is known."""
-    if isinstance(error, ModuleNotFoundError) and error.name and not _has_package(error.name):
-        return ""
-    found = _versions(error, pickled)
-    return found and f"{_DIFFER}this process has {found}; name these in `env`"
-
-
-def with_own_versions(error: str) -> str:
-    """Complete a remedy of `for_load` in the client, with the versions that differ there."""
-    before, is_found, rest = error.partition(_EXECUTOR)
-    if not is_found:
-        return error
-    listed = rest.partition(";")[0]
-    theirs = dict(re.findall(r"(\w[\w.-]*)==([^\s,]+)", listed)[:NAMED_MAX])
-    own = {name: _version(name) for name in theirs}
-    if not all(own.values()):  # another process has submitted the job
-        return error
-    if own == theirs:
-        return before.removesuffix("; ")
-    pins = ", ".join(f"{name}=={version}" for name, version in own.items())
-    return f"{before}versions differ: the executor has {listed}, and this process {pins}; name the latter in `env`"
+def for_load(error: BaseException) -> str:
+    """Return the remedy for a pickle that a worker process cannot load."""
+    return add_note(error) or "if the versions of a package differ, name the client's version in `packages`"
 
 
 def _for_module(name: str, group: GroupSpec) -> str:
@@ -97,16 +64,6 @@ def _for_file(path: str, group: GroupSpec) -> str:
         start = "the pool was opened" if group.is_attached else "the job was submitted"
         remedy += f": working_dir is as it was when {start}, without credentials and what .gitignore lists"
     return remedy
-
-
-def _versions(error: BaseException, pickled: bytes) -> str:
-    """List the installed packages that have raised an error, or whose objects the pickle has."""
-    with suppress(Exception):  # the user's exception, or broken metadata of a package
-        modules = [error.name or ""] if isinstance(error, ImportError) else []
-        modules += map(bytes.decode, dict.fromkeys(_MODULE.findall(pickled[:SEARCHED_BYTES])))
-        frames = traceback.walk_tb(error.__traceback__)
-        return _pins(modules + [frame.f_globals.get("__name__", "") for frame, _ in frames])
-    return ""
 
 
 def _pins(modules: list[str]) -> str:

@@ -1,20 +1,23 @@
 """Pickles functions, arguments and results with the parts of `__main__` that they need; `script` loads them."""
 
+import dis
 import io
 import math
 import os
 import pickle
+import re
 import sys
 import zlib
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
+from enum import Enum
 from functools import lru_cache
 from importlib import import_module
 from itertools import chain
 from multiprocessing.reduction import ForkingPickler
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, ClassVar
 
 import cloudpickle
@@ -28,17 +31,13 @@ ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only th
 SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in all modules, in milliseconds each
 DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
 
-#: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
-_LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
+_LOOK_UP = frozenset({"eval", "exec", "globals"})  #: builtins that find a global by a name in a string
+_ARGV = frozenset({"argv", "parse_args", "parse_known_args"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
 _INPUTS = (packing.Reference, Future)
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
-_DASK_SHUFFLE = (
-    "Dask shuffles through files of one machine, and would lose the rows on other machines; pass shuffle='tasks' to "
-    "groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})"
-)
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -56,8 +55,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._globals = script.Globals(__name__="__main__")
         self._owners: list[Mapping[str, Any]] = []  #: namespaces to which the pickled functions and classes refer
         self._classes: list[type] = []  #: all that were pickled, also by name
-        self._names: set[str] = set()  #: those of `_LOOK_UP` and `_SUBCLASSES` that functions of the script use
-        self._has_sent_globals = False
+        self._names: set[str] = set()  #: the variables and attributes that functions of the script use
+        self._quoted: set[str] = set()  #: the names that these functions look up, as in `eval("LIMIT * 2")`
         self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
         self.generators: list[object] = []  #: of random numbers, that were copied
@@ -66,7 +65,6 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Refer to the objects that `first` has pickled, instead of copying them."""
         self.memo, self.globals_ref, self._globals = first.memo, dict(first.globals_ref), first._globals
         self._owners, self._names, self.used = [*first._owners], {*first._names}, {**first.used}
-        self._has_sent_globals = first._has_sent_globals
         if _SUBCLASSES not in first._names:
             self._classes = [*first._classes]
 
@@ -89,9 +87,14 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             subclasses: Iterator[type] = chain.from_iterable(map(type.__subclasses__, bases))
             if found := [cls for cls in subclasses if cls.__module__ in MAIN_NAMES]:
                 self.dump(found)
-        if self._names & _LOOK_UP and not self._has_sent_globals:
-            self._has_sent_globals = True
-            self.dump(_OtherGlobals({name: one for name, one in dict(self._main).items() if name not in self.used}))
+        if "get_type_hints" in self._names:
+            for owner in (*self._owners, *self.used.values()):
+                self._quoted |= _annotation_names(owner)
+        if self._quoted:
+            named = self._main.keys() & self._quoted - self.used.keys()
+            self.dump(_OtherGlobals({name: self._main[name] for name in sorted(named)}))
+        if self._names & _ARGV:
+            self.dump(_Argv())
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
@@ -115,8 +118,6 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reducers.reduce_exception(obj) or NotImplemented
         if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and hasattr(kind, "_asyncio_future_blocking")):
             return self._reduce_input(obj)
-        if kind.__module__ == "partd.file":
-            raise pickle.PicklingError(_DASK_SHUFFLE)
         reduced = singletons.reduce(obj)
         if reduced is None and singletons.is_generator(kind):
             self.generators.append(obj)
@@ -145,7 +146,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             named = reduced[2][1]["__globals__"]
             self.used.update(named)
             singletons.refer_to_process(named)
-            self._names |= _special_names(function.__code__)
+            self._names.update(function.__code__.co_names, _inner_names(function.__code__))
+            self._quoted |= _quoted_names(function.__code__, function.__doc__)
             if inner := _inner_names(function.__code__):  # where cloudpickle does not look for `urllib.error`
                 reduced[2][1]["_cloudpickle_submodules"] += _submodules(named.values(), inner)
         return self._reduce_definition(function, owner, reduced)
@@ -167,9 +169,43 @@ def _is_constant(kind: type) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def _special_names(code: CodeType) -> frozenset[str]:
-    inner = (_special_names(const) for const in code.co_consts if isinstance(const, CodeType))
-    return (_LOOK_UP | {_SUBCLASSES}).intersection((*code.co_names, *code.co_consts)).union(*inner)
+def _quoted_names(code: CodeType, docstring: str | None) -> frozenset[str]:
+    """Return the names by which code finds globals without using them as variables.
+
+    A word in a string counts only if the code can look it up: with a builtin such as `eval`, through the module
+    `__main__`, or as `@name` in an expression of pandas.
+    """
+    codes = [code]
+    for one in codes:
+        codes += [const for const in one.co_consts if isinstance(const, CodeType)]
+    names = {name for one in codes for name in one.co_names}
+    strings = {const for one in codes for const in one.co_consts if isinstance(const, str)} - {docstring}
+    text = " ".join(strings)
+    builtins = set()
+    if names & _LOOK_UP:
+        instructions = chain.from_iterable(map(dis.get_instructions, codes))
+        builtins = _LOOK_UP & {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
+    found: set[str] = set()
+    uses_main = "__main__" in names or ("modules" in names and ("__main__" in strings or "__name__" in names))
+    if uses_main:
+        found |= names | strings
+    if "globals" in builtins:
+        found |= strings | {"globals"}  # never empty, so that the script's definitions are loaded
+    if builtins & {"eval", "exec"}:
+        found.update(re.findall(r"\w+", text), builtins)
+    if names & {"eval", "query"}:
+        found.update(re.findall(r"(?<!\w)@(\w+)", text))
+    return frozenset(found)
+
+
+def _annotation_names(owner: object) -> set[str]:
+    """Return the names in the annotations of a function, or of the namespace of a class."""
+    annotations = {}
+    if isinstance(owner, FunctionType):
+        annotations = owner.__annotations__
+    elif type(owner) is MappingProxyType:
+        annotations = owner.get("__annotations__", {})
+    return set(re.findall(r"\w+", " ".join(map(str, annotations.values()))))
 
 
 @lru_cache(maxsize=1_024)
@@ -299,11 +335,23 @@ def describe_problem_globals(value: object) -> list[str]:
 
 
 def dump_main() -> bytes:
-    """Pickle the arguments of this process and the current definitions of its `__main__`, for `script.enter`."""
-    argv = [os.fsencode(reducers.file_name(str(argument))) for argument in sys.argv]
-    whole = sum(map(len, argv)) <= ARGV_BYTES_MAX
+    """Pickle the name of the script and the code of its current definitions, for `script.enter`."""
     package = getattr(sys.modules["__main__"], "__package__", None) or ""
-    return msgpack.encode(script.Origin(argv if whole else argv[:1], _define(), package))
+    return msgpack.encode(script.Origin(_argv()[:1], _define(), package))
+
+
+def _argv() -> list[bytes]:
+    return [os.fsencode(reducers.file_name(str(argument))) for argument in sys.argv]
+
+
+class _Argv:
+    """The arguments of this process. They may contain a password, so only functions that read them send them."""
+
+    def __reduce__(self) -> reducers.Reduced:
+        argv = _argv()
+        if sum(map(len, argv)) > ARGV_BYTES_MAX:
+            argv = argv[:1]
+        return script.set_argv, (argv,)
 
 
 def _define() -> bytes:
@@ -318,31 +366,52 @@ def _is_definition(value: object) -> bool:
 
 
 def _dump_definitions(named: dict[str, Any]) -> bytes:
-    """Pickle the definitions for which this is possible, without very large ones, which refer to large globals."""
-    try:
-        return zlib.compress(_dump_bounded(named), 1) if named else b""
-    except Exception:  # noqa: BLE001  whatever a __reduce__ raises
-        sizes = {}
-        for name, value in named.items():
-            with suppress(Exception):
-                sizes[name] = len(_dump_bounded({name: value}))
+    """Pickle the definitions that consist only of code, as many as fit."""
     size, fitting = 0, {}
-    for name in sorted(sizes, key=sizes.__getitem__):
-        size += sizes[name]
-        if size <= DEFINITIONS_BYTES_MAX:
-            fitting[name] = named[name]
+    for name, value in named.items():
+        with suppress(Exception):  # whatever a __reduce__ raises
+            added = len(_dump_bounded(value, _CodePickler))
+            if size + added <= DEFINITIONS_BYTES_MAX:
+                size += added
+                fitting[name] = value
     with suppress(Exception):  # another thread may change them at the same time
-        return zlib.compress(_dump_bounded(fitting), 1) if fitting else b""
+        return zlib.compress(_dump_bounded(fitting, _CodePickler), 1) if fitting else b""
     return b""
 
 
+class _CodePickler(BoundedPickler):
+    """Pickles definitions that no call has named, so that `pickle.load` finds them. The script's values must not
+    travel with them: functions lose their data globals, and a definition that holds such a value is refused."""
+
+    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
+        if _is_by_value(reduced):
+            held: list[object] = []
+            if isinstance(definition, FunctionType):
+                named = reduced[2][1]["__globals__"]
+                for name in [name for name, value in named.items() if not _is_code(value)]:
+                    del named[name]
+                if definition.__globals__ is self._main:
+                    held += [*(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()]
+                    held += [cell.cell_contents for cell in definition.__closure__ or ()]
+            elif isinstance(definition, type):
+                held += [value for name, value in vars(definition).items() if not name.startswith("_")]
+            if not all(_is_code(one) or isinstance(one, int | float | Enum | None) for one in held):
+                raise pickle.PicklingError(f"{definition.__qualname__} holds values of the script")
+        return super()._reduce_definition(definition, owner, reduced)
+
+
+def _is_code(value: object) -> bool:
+    kind = type(value)
+    return issubclass(kind, (*script.DEFINED, BuiltinFunctionType, ModuleType)) or hasattr(kind, "__get__")
+
+
 class _OtherGlobals(dict[str, Any]):
-    """Globals of which those are sent that are small and can be pickled. `dump_main` sends the definitions."""
+    """Globals that a function names in strings. They are sent if they are small and can be pickled."""
 
     def __reduce__(self) -> reducers.Reduced:
         size, data = 0, {}
         for name, value in self.items():
-            if not (name.startswith("__") or _is_definition(value)):
+            if not name.startswith("__"):
                 with suppress(Exception):
                     pickled = _dump_bounded(value)
                     if size + len(pickled) <= DEFINITIONS_BYTES_MAX:
@@ -351,9 +420,9 @@ class _OtherGlobals(dict[str, Any]):
         return script.add_globals, (data,)
 
 
-def _dump_bounded(value: object) -> bytes:
+def _dump_bounded(value: object, kind: type[BoundedPickler] = BoundedPickler) -> bytes:
     with io.BytesIO() as file:
-        BoundedPickler(file, DEFINITIONS_BYTES_MAX).dump(value)
+        kind(file, DEFINITIONS_BYTES_MAX).dump(value)
         return file.getvalue()
 
 

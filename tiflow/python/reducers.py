@@ -36,7 +36,6 @@ LOCAL: Mapping[type, Callable[[], Any]] = {
 _hides_directory = ContextVar("hides_directory", default=False)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()
-_clears: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  #: number of calls of `cache_clear`
 _kept: deque[Any] = deque(maxlen=1_000)  #: keeps the newest objects alive between calls
 
 
@@ -66,21 +65,10 @@ def _event(is_set: bool) -> threading.Event:
 
 
 def _cached(obj: Any) -> Any:
-    """Reduce a function of `functools.cache`, so that `cache_clear` also clears the caches of worker processes."""
+    """Reduce a function of `functools.cache`, so that each worker process keeps its own cache."""
     if obj.__module__ not in MAIN_NAMES:
         return obj.__reduce__()
-    obj.cache_clear = functools.partial(_clear, obj)  # an empty cache shows no trace of the call
-    return *once(obj, _cache, obj.__wrapped__, obj.cache_parameters()), _clears.get(obj, 0), None, None, _set_clears
-
-
-def _clear(cached: Any) -> None:
-    _set_clears(cached, _clears.get(cached, 0) + 1)
-
-
-def _set_clears(cached: Any, count: int) -> None:
-    if _clears.get(cached, 0) != count:
-        _clears[cached] = count
-        type(cached).cache_clear(cached)
+    return once(obj, _cache, obj.__wrapped__, obj.cache_parameters())
 
 
 def _cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:

@@ -126,13 +126,17 @@ def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], N
 
 def add_globals(data: Mapping[str, bytes]) -> None:
     """Add the client's definitions and these pickled globals, for a function that looks them up by name."""
-    _load_definitions()
     values = {}
     with _beside_the_call():
         for name, pickled in data.items():
             with suppress(Exception):  # a module that the value needs may be missing
                 values[name] = pickle.loads(pickled)
     _globals().update(values)
+    _load_definitions()
+
+
+def set_argv(argv: Sequence[bytes]) -> None:
+    sys.argv[:] = map(os.fsdecode, argv)
 
 
 # ---- the life of a worker process
@@ -143,7 +147,7 @@ def enter(main: bytes) -> None:
     global _current_main
     if main != _current_main:
         origin = msgpack.decode(main, type=Origin)
-        sys.argv[:] = map(os.fsdecode, origin.argv)
+        set_argv(origin.argv)
         set_definitions(origin.definitions)
         sys.modules["__main__"]._set_package(origin.package)
         _current_main = main

@@ -56,7 +56,7 @@ NAMES = ["a.py", "x.csv", "data/k.py", "data/x.csv", "data/sub/k.py", "src/data/
 NAMES += ["#a", "!a", "a ", "é.py", "-", "7.py", "sub"]
 PATTERNS = ["*", "*/", "*.py", "data/", "data/*", "data/**", "data/k.py", "data/sub/", "/data", "*.csv", "data/**/"]
 PATTERNS += ["src", "/*", "**/sub", "data/**/*.py", "sub/", "data/**/*", "**", "**/", "/**/k.py", "*/k.py", "d**a"]
-PATTERNS += ["?.py", "??.py", "[a-k].py", "[!a].py", "[^k-a].py", "[[:digit:]]*", "[[:no:]]*", "[a", r"\[a]", "[]-]"]
+PATTERNS += ["?.py", "??.py", "[a-k].py", "[!a].py", "[a", r"\[a]", "[]-]"]
 PATTERNS += [r"\#a", "#a", r"\!a", "a\\", "data[/]k.py", "data//k.py", "/", r"a\ ", "a.py  ", "x.csv\r"]
 
 

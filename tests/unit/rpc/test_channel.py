@@ -8,14 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.cluster import SLOWDOWN
 from tests.support.masters import Methods
 from tiflow.rpc import api, options
 from tiflow.rpc import to_masters as channel
 from tiflow.views.records import JobInfo, JobUpdate
 
-PING_MS = 200  #: gRPC still waits for 1 s between pings
-TIMEOUT_MS = int(1_000 * SLOWDOWN)
+PING_S = 0.2
 
 
 class Master:
@@ -74,20 +73,11 @@ class Firewall:
 
 @pytest.fixture
 def firewall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Firewall]:
-    """A proxy in front of a server with tiflow's options. Both sides ping more often than in production."""
-    faster = {
-        "grpc.keepalive_time_ms": PING_MS,
-        "grpc.keepalive_timeout_ms": TIMEOUT_MS,
-        "grpc.http2.ping_timeout_ms": TIMEOUT_MS,
-        "grpc.http2.min_ping_interval_without_data_ms": PING_MS // 5,
-    }
-    client, server = (
-        tuple((name, faster.get(name, value)) for name, value in given)
-        for given in (options.CHANNEL_OPTIONS, (*options.SERVER_OPTIONS, ("grpc.http2.max_ping_strikes", 1)))
-    )
-    monkeypatch.setattr(options, "CHANNEL_OPTIONS", client)
+    """A proxy in front of a server with tiflow's options. The client pings more often than in production."""
+    monkeypatch.setattr("tiflow.rpc.channel.PING_S", PING_S)
+    monkeypatch.setattr("tiflow.rpc.channel.PONG_S", 1.0 * SLOWDOWN)
     with ThreadPoolExecutor(4) as threads:
-        served = grpc.server(threads, options=server)
+        served = grpc.server(threads, options=options.SERVER_OPTIONS)
         served.add_generic_rpc_handlers((Methods(Master()),))
         firewall = Firewall(served.add_insecure_port("127.0.0.1:0"))
         served.start()
@@ -104,20 +94,18 @@ def test_a_connection_that_was_dropped_silently_is_replaced_and_the_call_succeed
     with channel.MasterChannel([firewall.address], timeout_s=60.0) as masters:
         updates = masters.stream(lambda: api.WatchJob(id="j"), limit_s=600.0)
         next(updates)
+        masters.call(api.ListExecutors())
         firewall.forget()
 
         masters.call(api.ListExecutors())
         next(updates)
 
-        assert firewall.connections == 2
+        assert firewall.connections == 3
 
 
-def test_an_idle_connection_is_kept_despite_frequent_pings(firewall: Firewall):
+def test_an_idle_connection_is_reused(firewall: Firewall):
     with channel.MasterChannel([firewall.address]) as masters:
         masters.call(api.ListExecutors())
-        seen = firewall.passed
-
-        eventually(lambda: firewall.passed >= seen + 8)
         masters.call(api.ListExecutors())
 
         assert firewall.connections == 1

@@ -3,8 +3,6 @@
 from types import SimpleNamespace
 from typing import Any
 
-import grpc
-
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.routes import Router
 from tiflow.spec.blobs import Route

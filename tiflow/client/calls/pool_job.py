@@ -38,7 +38,7 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.python import calls, hints, pickler
+from tiflow.python import calls, pickler
 from tiflow.python.encoding import call_item
 from tiflow.python.raised import InitializerFailed
 from tiflow.rpc import api
@@ -594,7 +594,7 @@ class PoolJob:
             if future is None:  # the call was canceled, or the row was received twice
                 continue
             if row.outcome != "succeeded" and not row.exception:
-                error = hints.with_own_versions(row.error or row.outcome)
+                error = row.error or row.outcome
                 self._resolve(future, TaskFailed(error, self.id, row.group, index))
             elif isinstance(value, bytes):
                 self._resolve(future, value)

@@ -6,12 +6,15 @@ import re
 import stat
 from collections import Counter
 from collections.abc import Container, Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
+
+from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from tiflow.base import terminal
 from tiflow.client.shipping.credentials import has_credentials
-from tiflow.client.shipping.ignore_rules import Rule, is_ignored, parse
 from tiflow.client.shipping.packing import Source, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
@@ -23,12 +26,21 @@ FILES_MAX = 10_000  #: each command copies them
 BYTES_MAX = 512 << 20
 _NAMED_MAX = 5
 _IGNORE_FILES = (".gitignore", ".tiflowignore")  #: the later one wins
+_BYTES = "latin-1"  #: git compares bytes
 _NEVER = (".git", "local-key", packs.BYTECODE_DIR)
 _ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
 _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
 _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
 #: the target of a link that stands for a large file in the copy of a task; see `exec.data.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
+
+
+class Rule(NamedTuple):
+    """A line of an ignore file."""
+
+    directory: str  #: of the file, with a slash at the end
+    pattern: GitIgnoreSpecPattern
+    only_directories: bool
 
 
 def list_files(root: str, named: Container[str] = ()) -> list[Source]:
@@ -128,7 +140,27 @@ def _outer_rules(root: str) -> tuple[Rule, ...]:
 
 def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[Rule, ...]:
     paths = filter(os.path.isfile, (f"{directory}/{name}" for name in names))
-    return tuple(rule for path in paths for rule in parse(Path(path).read_bytes(), directory))
+    rules = []
+    for path in paths:
+        for line in re.split("\r?\n|\r$", Path(path).read_bytes().removeprefix(b"\xef\xbb\xbf").decode(_BYTES)):
+            whole = line.rstrip(" ") if not line.endswith("\\ ") else line
+            text = re.sub(r"/\*\*$", "/**/*", whole.removesuffix("/"))  # so that a match ends with a name
+            with suppress(ValueError, re.error):  # git skips invalid patterns, too
+                pattern = GitIgnoreSpecPattern(text)
+                if pattern.include is not None:
+                    rules.append(Rule(os.path.join(directory, ""), pattern, whole.endswith("/")))
+    return tuple(rules)
+
+
+def is_ignored(path: str, rules: tuple[Rule, ...], *, is_directory: bool) -> bool:
+    """The last rule that matches decides. As in git, a rule that matches only a parent does not count."""
+    for rule in reversed(rules):
+        if is_directory or not rule.only_directories:
+            name = os.fsencode(with_slashes(path.removeprefix(rule.directory))).decode(_BYTES)
+            found = rule.pattern.match_file(name.replace("\n", "\0"))  # for pathspec, a newline ends the name
+            if found is not None and not found.match[0].endswith("/"):
+                return bool(rule.pattern.include)
+    return False
 
 
 def _is_one_of(directory: str, kinds: tuple[tuple[str, ...], ...]) -> bool:

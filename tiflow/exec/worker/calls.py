@@ -3,7 +3,6 @@
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -125,13 +124,5 @@ def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
         with importing():
             return load(*arguments)
     except BaseException as error:  # noqa: BLE001  a module that it imports may raise anything
-        reason = describe_with(error, hints.for_load(error, _pickle_in(*arguments[:2])))
+        reason = describe_with(error, hints.for_load(error))
         raise CannotRun(f"{what} cannot be loaded here: {reason}") from None
-
-
-def _pickle_in(source: bytes | packing.Package, fetch: Any = None) -> bytes:
-    if not isinstance(source, packing.Package):
-        return source
-    with suppress(OSError, ValueError, MemoryError):  # this may be why it cannot be loaded
-        return packing.content(packing.expand(source, fetch), fetch)
-    return b""
