@@ -4,48 +4,41 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
 from tiflow.base import ids
+from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.audit import Audit
+from tiflow.client.admin.cluster import Admin
 from tiflow.client.admin.projects import Projects
 from tiflow.client.admin.secrets import Secrets
 from tiflow.client.admin.tokens import Tokens
 from tiflow.client.handle import JobHandle
+from tiflow.client.job import Job
+from tiflow.client.job_list import JobList, find_jobs, several
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
-from tiflow.client.options import (
-    FollowUp,
-    JobOptions,
-    PoolOptions,
-    TaskOptions,
-    check_type,
-    checked,
-    group_spec,
-    in_project,
-    job_spec,
-    outputs,
-    with_follow_ups,
-)
 from tiflow.client.schedules import Schedules
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
+from tiflow.python.specs import group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.names import project_in
+from tiflow.spec.options import COMMAND, JOB_TYPE, START, FollowUp, Options, check_options
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
+from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import Deployment, JobInfo
 
 if TYPE_CHECKING:
-    from tiflow.client import submission
+    from tiflow.client import starting, submission
     from tiflow.client.calls.pool import PoolExecutor
     from tiflow.client.calls.pools import Pools
-    from tiflow.client.shipping import refs as handles
     from tiflow.client.shipping import ship as shipping
     from tiflow.client.shipping.refs import Handle
     from tiflow.client.shipping.uploads import Upload
@@ -53,7 +46,7 @@ if TYPE_CHECKING:
     from tiflow.spec import job_file, sources
 else:  # most commands do not need them
     submission = Deferred("tiflow.client.submission")
-    handles = Deferred("tiflow.client.shipping.refs")
+    starting = Deferred("tiflow.client.starting")
     shipping = Deferred("tiflow.client.shipping.ship")
     job_file = Deferred("tiflow.spec.job_file")
     sources = Deferred("tiflow.spec.sources")
@@ -61,6 +54,7 @@ else:  # most commands do not need them
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
 
 T = TypeVar("T")
+Spec: TypeAlias = JobSpec | Mapping[str, Any] | str | os.PathLike[str]
 
 
 class Client(JobMethods):
@@ -78,10 +72,10 @@ class Client(JobMethods):
     """
 
     def _attach(self) -> None:
-        self._has_same_python = False  #: whether executors with this version of Python were seen
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
         self.tokens = Tokens(self._masters)  #: tokens of people and programs; see `Tokens`
         self.secrets = Secrets(self._masters)  #: secrets of jobs; see `Secrets`
+        self.admin = Admin(self._masters)  #: masters, executors and the audit log; see `Admin`
         self.audit = Audit(self._masters)  #: who has done what; see `Audit`
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
         self.schedules = Schedules(
@@ -96,7 +90,7 @@ class Client(JobMethods):
     def _new_calls(self) -> "Pools":
         from tiflow.client.calls.pools import Pools
 
-        return Pools(self._new_pool)
+        return Pools(self, self._new_pool)
 
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
@@ -126,7 +120,7 @@ class Client(JobMethods):
             from_job: Id of a long-running job of the same type that has ended. The new job starts with a copy of its
                 checkpoints.
             project: Replaces the project of `spec`. Default: `Client.project`, if `spec` has the project "default".
-            on_failure: Replaces that of `spec`; see `CommonOptions`.
+            on_failure: Replaces that of `spec`; see `Options`.
             on_success: The same.
 
         Returns:
@@ -142,7 +136,7 @@ class Client(JobMethods):
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
-        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
+        spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         spec = sources.with_items(in_project(spec, project, self.project))
         return self._ship_and_submit(spec, self._new_upload(spec.project), from_job)
 
@@ -195,11 +189,7 @@ class Client(JobMethods):
             InvalidArgument: The value cannot be pickled.
             ResourceExhausted: The quota of the project is reached, or the disks of the cluster are full.
         """
-        check_type("project", project, str)
-        upload = self._new_upload(project or self.project or DEFAULT_PROJECT)
-        handle = handles.put(value, upload)
-        upload.flush()
-        return handle
+        return starting.put(self, value, project)
 
     def clone(self, id: str, *, new_id: str = "") -> JobHandle:
         """Submit a job again, with the same description and items.
@@ -252,7 +242,7 @@ class Client(JobMethods):
         check_type("name", name, str)
         return DeployedFunction(self, name)
 
-    def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
+    def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[Options]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value.
 
         Example::
@@ -262,7 +252,7 @@ class Client(JobMethods):
         Args:
             function: The function. Use `functools.partial` to pass keyword arguments to it.
             args: Its arguments.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Raises:
             TaskFailed: The function failed in its last attempt, or the job was canceled.
@@ -276,7 +266,7 @@ class Client(JobMethods):
         items: Iterable[Any],
         /,
         *more: Iterable[Any],
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> Generator[T, None, None]:
         """Yield the values of `function` for the items in order, like the built-in `map`.
 
@@ -290,7 +280,7 @@ class Client(JobMethods):
             function: The function.
             items: Its first argument for each call.
             more: Its further arguments. The shortest iterable determines the number of calls.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Raises:
             TaskFailed: A call failed in its last attempt, or was canceled. The values before it were yielded.
@@ -302,7 +292,7 @@ class Client(JobMethods):
         return self._call_each(function, zip(items, *more, strict=False), options)
 
     def _call_each(
-        self, function: Callable[..., T], rows: Iterable[tuple[Any, ...]], options: TaskOptions
+        self, function: Callable[..., T], rows: Iterable[tuple[Any, ...]], options: Options
     ) -> Generator[T, None, None]:
         if not callable(function):
             raise InvalidArgument(f"function = {function!r:.80}: must be a function; run_python also accepts a name")
@@ -315,7 +305,7 @@ class Client(JobMethods):
         items: Iterable[Any],
         *,
         path: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None = None,
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a task for each item that calls `function(item)` on an executor.
 
@@ -333,7 +323,7 @@ class Client(JobMethods):
             items: Arguments for the calls. They and the return values can be of any type that can be pickled.
             path: Directories to put in front of `sys.path` on the executors. Default: those from which this
                 process imports, with installed packages as a last resort; for a name, the current directory.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Returns:
             A handle for the job. Without items, the job is succeeded at once.
@@ -343,7 +333,7 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
         """
-        given = checked(options, TaskOptions)
+        given = check_options(options, START)
         if not (callable(function) or isinstance(function, str)):
             raise InvalidArgument(f'function = {function!r}: must be a function, or its name as "module:name"')
         if isinstance(path, str | os.PathLike):
@@ -362,11 +352,10 @@ class Client(JobMethods):
         *,
         count: int | None = None,
         items: Iterable[Any] | None = None,
-        env_vars: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] = "",
         result: str = "",
         stdin: str | bytes | os.PathLike[str] | None = None,
-        **options: Unpack[TaskOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a program `count` times, or once for each item.
 
@@ -388,7 +377,7 @@ class Client(JobMethods):
                 tasks have no result.
             stdin: What each task reads: text, bytes, or the `pathlib.Path` of a file on this machine. `{index}` and
                 `{item}` are replaced in text and in the path. Default: nothing.
-            options: See `TaskOptions`.
+            options: See `Options`.
 
         Returns:
             A handle for the job.
@@ -398,9 +387,7 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
         """
-        given = checked(options, TaskOptions)
-        variables = parse_variables(given.get("env"), env_vars, "env_vars")
-        check_type("env" if env_vars is None else "env_vars", variables, dict[str, str])
+        given = check_options(options, COMMAND)
         check_type("count", count, int | None)
         if not isinstance(cwd, str | os.PathLike):
             raise InvalidArgument(f"cwd = {cwd!r}: must be a path")
@@ -412,9 +399,7 @@ class Client(JobMethods):
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
         work = job_file.command(argv, os.fspath(cwd), result, submission.current_directory())
         submission.check_imported()
-        if stdin is not None:
-            given["stdin"] = stdin
-        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks, env=dict(variables))
+        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks, stdin=stdin)
 
     def _upload_for(self, options: dict[str, Any]) -> "Upload":
         return self._new_upload(self._project_for(options) or DEFAULT_PROJECT)
@@ -423,8 +408,7 @@ class Client(JobMethods):
         return options.get("project") or project_in(str(options.get("id", "")), self.project)
 
     def _run_tasks(self, work: Work, options: dict[str, Any], upload: "Upload", **fields: Any) -> JobHandle:
-        name = options.get("name", "main")
-        group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
+        group = group_spec("main", work, options, **fields, directory=submission.current_directory())
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
             self._has_same_python = submission.usable_slots(self._masters, group.selectors) > 0
         return self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
@@ -435,7 +419,7 @@ class Client(JobMethods):
         config: Mapping[str, Any] | None = None,
         *,
         path: Sequence[str | os.PathLike[str]] = (),
-        **options: Unpack[JobOptions],
+        **options: Unpack[Options],
     ) -> JobHandle:
         """Run a long-running job of a job type (see `tiflow.framework`).
 
@@ -449,7 +433,7 @@ class Client(JobMethods):
             type: Name of the job type. Executors that have it installed have a label `job-type.NAME`.
             config: Configuration for the job type. It is checked here if the type is installed on this machine.
             path: Directories to put in front of `sys.path` of the job master and the workers.
-            options: See `JobOptions`. Options for tasks, such as `resources`, apply only to the job master.
+            options: See `Options`. Options for tasks, such as `resources`, apply only to the job master.
 
         Returns:
             A handle for the job.
@@ -459,13 +443,13 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
         """
-        given = checked(options, JobOptions)
+        given = check_options(options, JOB_TYPE)
         work = master_work(type, config or {}, tuple(absolute(entry) for entry in path))
         group = group_spec(MASTER_GROUP, work, given)
         group = replace(group, selectors=(*group.selectors, advertised(type)))
         return self.submit(job_spec((group,), given, open=True), project=given.get("project", ""))
 
-    def executor(self, **options: Unpack[PoolOptions]) -> "PoolExecutor":
+    def executor(self, **options: Any) -> "PoolExecutor":
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster.
 
         Example::
@@ -474,7 +458,7 @@ class Client(JobMethods):
                 print(list(pool.map(len, ["a", "bb"])))
 
         Args:
-            options: See `PoolOptions`.
+            options: See `Options`.
 
         Raises:
             InvalidArgument: An option is invalid. The message names the option, its value and the remedy.
@@ -492,10 +476,134 @@ class Client(JobMethods):
             self._masters, self._executors, self._blobs, ids.new_id(self._rng, self._clock.now_ms()), **options
         )
 
-    def job(self, id: str) -> JobHandle:
-        """Return a handle for a job of the current project, or with `PROJECT:ID` of any. Raises NotFound."""
-        job = self.get(id)
-        return JobHandle(self, job.id, job.uid)
+    def job(self, id: str, *, uid: int | None = None) -> Job[Any]:
+        """Return the job of the current project that has this id now, or with `PROJECT:ID` a job of any project.
+
+        Args:
+            id: The job id.
+            uid: The `JobInfo.uid` of the job, as `jobs` lists it. This saves a request.
+
+        Raises:
+            NotFound: The job does not exist.
+        """
+        check_type("id", id, str)
+        if uid is not None:
+            return Job(self, id, uid)
+        job = self._masters.call(api.GetJob(id))
+        return Job(self, job.id, job.uid)
+
+    def jobs(
+        self,
+        *,
+        limit: int = 100,
+        state: str | Iterable[str] = "",
+        project: str | Iterable[str] = "",
+        type: str | Iterable[str] = "",
+        labels: Mapping[str, str] | None = None,
+        schedule: str = "",
+        search: str = "",
+        submitted_after_ms: int = 0,
+        submitted_before_ms: int = 0,
+        before_uid: int = 0,
+    ) -> JobList:
+        """List the jobs that match all filters, the newest first, including archived ones.
+
+        Args:
+            limit: Maximum number of jobs.
+            state: One or more states, for example "running". Default: all states.
+            project: One or more projects. Default: all projects.
+            type: One or more types, for example "command". Default: all types.
+            labels: Labels that a job must have.
+            schedule: Only list the runs of this schedule.
+            search: A part of the id.
+            submitted_after_ms: Only list jobs that were submitted after this time.
+            submitted_before_ms: Only list jobs that were submitted before this time.
+            before_uid: The `next` of the previous page, to get the page after it.
+        """
+        check_type("limit", limit, int)
+        wanted = JobFilter(
+            state=parse_states(several(state), "state"),
+            project=several(project),
+            type=several(type),
+            label=tuple(f"{key}={value}" for key, value in (labels or {}).items()),
+            schedule=schedule,
+            q=search,
+            submitted_after_ms=submitted_after_ms,
+            submitted_before_ms=submitted_before_ms,
+        )
+        return find_jobs(self._masters, wanted, limit or 100, before_uid)
+
+    @overload
+    def start(
+        self, spec: Spec | None = ..., *, from_job: str = ..., dry_run: Literal[True], **options: Unpack[Options]
+    ) -> JobInfo: ...
+    @overload
+    def start(self, spec: Spec | None = ..., *, from_job: str = ..., **options: Unpack[Options]) -> Job[Any]: ...
+    def start(
+        self, spec: Spec | None = None, *, from_job: str = "", dry_run: bool = False, **options: Unpack[Options]
+    ) -> Job[Any] | JobInfo:
+        """Start a job from a job file.
+
+        When this returns, the job is on the disks of a majority of the masters. Files that contain the items are read
+        now, on this machine.
+
+        Example::
+
+            client.start("wordcount.toml", id="wordcount-2")
+            client.start({"type": "fake", "config": {"worker-count": 4}})
+
+        Args:
+            spec: The path of a job file, a dict with its keys, or what `tiflow.load_job` returns.
+            from_job: Id of an earlier job. Without `spec`, the new job is a copy of it, with the same items. With
+                `spec`, both are long-running jobs of one type, and the new job starts with a copy of the checkpoints.
+            dry_run: Only check the job, and return it as it would be. Its `waiting` says for each group how many
+                executors have room, or why none has.
+            options: Options that replace the values of the job file.
+
+        Raises:
+            InvalidArgument: The job is invalid. The message names the key, its value and the remedy.
+            AlreadyExists: Another job has the same id.
+            ResourceExhausted: A quota of the project is reached.
+            NotFound, FailedPrecondition: `from_job` does not exist, or cannot be copied or continued.
+        """
+        return starting.start_spec(self, spec, from_job, options, dry_run=dry_run)
+
+    def command(
+        self,
+        argv: Sequence[str | os.PathLike[str]],
+        *,
+        items: Iterable[Any] | None = None,
+        count: int | None = None,
+        cwd: str | os.PathLike[str] = "",
+        stdin: str | bytes | os.PathLike[str] | None = None,
+        result: str = "",
+        **options: Unpack[Options],
+    ) -> Job[Any]:
+        """Start a job that runs a program once, `count` times, or once for each item.
+
+        Example::
+
+            client.command(["gzip", "{item}"], items=["a.log", "b.log"], retries=2).result()
+
+        Args:
+            argv: The program and its arguments. `{index}` and `{item}` are replaced by the index and the item of the
+                task, here and in the values of `env` and in `cwd`.
+            items: Strings, or values that are inserted as JSON.
+            count: Number of tasks, instead of `items`. Default: 1.
+            cwd: Directory in which tasks start. Default: the current directory if the executor has it, otherwise an
+                empty directory.
+            stdin: What each task reads: text, bytes, or the `pathlib.Path` of a file on this machine. `{index}` and
+                `{item}` are replaced in text and in the path. Default: nothing.
+            result: With "stdout", the result of a task is its output: a string, or bytes if it is not UTF-8. Default:
+                the result is None.
+            options: The options of calls and of jobs.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
+            AlreadyExists: Another job has the same id.
+            ResourceExhausted: A quota of the project is reached.
+        """
+        return starting.start_command(self, argv, items, count, cwd, stdin, result, options)
 
     def as_completed(
         self, jobs: Iterable[JobHandle], timeout_s: float | None = None

@@ -19,11 +19,12 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
+from tiflow.base.arguments import check_type
 from tiflow.base.clock import SystemClock
 from tiflow.base.systems import after_fork
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.contexts import Context
-from tiflow.client.options import check_type
+from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.rpc.own_task import own_task
@@ -36,6 +37,7 @@ if TYPE_CHECKING:  # most commands do not need them
     from tiflow.client.calls.pools import Pools
     from tiflow.client.local_cluster import LocalCluster
     from tiflow.client.shipping.blobs import Blobs
+    from tiflow.client.shipping.uploads import Upload
 
 T = TypeVar("T")
 
@@ -108,6 +110,8 @@ class Connection:
         self._executors = ExecutorChannels(self._masters)
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
+        self._job_waiter = JobWaiter(self._masters)
+        self._has_same_python = False  #: whether executors with this version of Python were seen
         self._named: dict[str, Any] = {}  #: the arguments of `connect` that a nested `connect()` inherits
         self._local: LocalCluster | None = None  #: the cluster that stops with this connection
         self._own_blobs: Blobs | None = None
@@ -135,6 +139,11 @@ class Connection:
                 self._own_blobs = Blobs(self._masters, self._executors)
             return self._own_blobs
 
+    def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
+        from tiflow.client.shipping.uploads import Upload
+
+        return Upload(self._blobs, project, dry_run=dry_run)
+
     @property
     def _calls(self) -> "Pools":
         """The calls that this process has submitted through this connection."""
@@ -156,6 +165,7 @@ class Connection:
     def _leave_work_to_parent(self) -> None:
         self._lock = threading.RLock()
         self._own_calls = self._local = None
+        self._job_waiter = JobWaiter(self._masters)
 
     def close(self, *, cancel: bool = False) -> None:
         """Wait for the calls of `submit` and `map`, release the values of `put`, and disconnect.

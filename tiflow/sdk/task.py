@@ -4,12 +4,15 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent import futures as standard
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from tiflow.client.calls.call_options import CallOptions, pool_options
 from tiflow.python.future import Future
 from tiflow.python.runner import Function, Runner
 from tiflow.sdk.runners import current_runner, replay_runner
+from tiflow.spec.options import TASK, Options, check_options
+
+if TYPE_CHECKING:
+    from tiflow.client.job import Job
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -26,9 +29,9 @@ class Task(Function, Generic[P, R]):
 
     __slots__ = ()
 
-    def __init__(self, function: Callable[P, R] | str, options: CallOptions) -> None:
+    def __init__(self, function: Callable[P, R] | str, options: Options) -> None:
         super().__init__(function, options)
-        pool_options({**self.explicit_options, **options})  # reports mistakes at the line that has them
+        check_options({**self.explicit_options, **options}, TASK)  # reports mistakes at the line that has them
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function in this process, without its options. In a workflow, the call is a recorded step."""
@@ -71,7 +74,11 @@ class Task(Function, Generic[P, R]):
             return FutureList(self._runner().submit(self, list(calls)))
         return FutureList(self._runner().submit(self, calls))
 
-    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    @overload
+    def start(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
+    @overload
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
+    def start(self, /, *args: Any, **kwargs: Any) -> Any:
         """Start a job that makes this call, and return the `Job`. The job does not need this process.
 
         A majority of the masters has the job on disk when this method returns.
@@ -83,12 +90,22 @@ class Task(Function, Generic[P, R]):
         """
         return self._runner().start(self, args, kwargs)
 
-    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    @overload
+    async def astart(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[V]": ...
+    @overload
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
+    async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
         import asyncio  # most worker processes never need it
 
-        return await asyncio.to_thread(self._runner().start, self, args, kwargs)
+        return await asyncio.to_thread(self.start, *args, **kwargs)  # connecting may block, too
 
+    @overload
+    def start_map(
+        self: "Task[P, Coroutine[Any, Any, V]]", /, *iterables: Iterable[Any], **kwargs: Any
+    ) -> "Job[list[V]]": ...
+    @overload
+    def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> "Job[list[R]]": ...
     def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Any:
         """Start a job that makes a call for each item of the iterables, and return the `Job`.
 
@@ -97,7 +114,7 @@ class Task(Function, Generic[P, R]):
         _check_iterables("start_map", iterables)
         return self._runner().start_map(self, iterables, kwargs)
 
-    def options(self, **options: Unpack[CallOptions]) -> Self:
+    def options(self, **options: Unpack[Options]) -> Self:
         """Return the same function with other options, as in ``fetch.options(priority=90).submit(url)``.
 
         None restores the default of an option.
@@ -138,12 +155,12 @@ class _Decorator(Protocol):
 
 
 @overload
-def task(function: str, /, **options: Unpack[CallOptions]) -> Task[..., Any]: ...
+def task(function: str, /, **options: Unpack[Options]) -> Task[..., Any]: ...
 @overload
-def task(function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Task[P, R]: ...
+def task(function: Callable[P, R], /, **options: Unpack[Options]) -> Task[P, R]: ...
 @overload
-def task(**options: Unpack[CallOptions]) -> _Decorator: ...
-def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[CallOptions]) -> Any:
+def task(**options: Unpack[Options]) -> _Decorator: ...
+def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[Options]) -> Any:
     """Turn a function into a `Task`, which can run on the cluster. Calling it still runs it in this process.
 
     Example::

@@ -5,7 +5,7 @@ import asyncio
 import tiflow
 
 client = tiflow.connect()
-client.jobs() if hasattr(client, "jobs") else client.list()  # so that the parent has an open connection
+client.jobs()  # so that the parent has an open connection
 
 
 @tiflow.workflow

@@ -13,6 +13,7 @@ from tiflow.client.calls.pool_output import name_of
 from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.calls.tally import Tally
 from tiflow.client.calls.unread import Unread
+from tiflow.client.connection import Connection
 from tiflow.client.submission import current_directory
 from tiflow.errors import FailedPrecondition
 
@@ -22,8 +23,8 @@ POOLS_MAX = 64  #: that accept calls; each is a job, and has two threads here
 class Pools:
     """The pools of a connection. Thread-safe."""
 
-    def __init__(self, new_pool: Callable[..., PoolExecutor]) -> None:
-        self.runner = ClusterRunner(self.send)
+    def __init__(self, client: Connection, new_pool: Callable[..., PoolExecutor]) -> None:
+        self.runner = ClusterRunner(client, self.send)
         self._new_pool = new_pool
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
