@@ -21,11 +21,10 @@ from tiflow.views.records import JobInfo, JobUpdate
 if TYPE_CHECKING:
     import asyncio
 
-    from tiflow.python import calls, hints
+    from tiflow.python import calls
 else:  # most commands do not need them
     asyncio = Deferred("asyncio")
     calls = Deferred("tiflow.python.calls")
-    hints = Deferred("tiflow.python.hints")
 
 T = TypeVar("T")
 
@@ -78,7 +77,7 @@ class JobReader:
         reason = record.error
         if record.state == "canceled" or job.durable:
             reason = job.error or reason
-        return TaskFailed(hints.with_own_versions(reason), self._id, record.group, record.index)
+        return TaskFailed(reason, self._id, record.group, record.index)
 
     def _watch(self, from_row: Callable[[], int]) -> Iterator[JobUpdate]:
         updates = self._client._masters.stream(

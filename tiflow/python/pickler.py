@@ -181,7 +181,7 @@ def _quoted_names(code: CodeType, docstring: str | None) -> frozenset[str]:
     names = {name for one in codes for name in one.co_names}
     strings = {const for one in codes for const in one.co_consts if isinstance(const, str)} - {docstring}
     text = " ".join(strings)
-    builtins = set()
+    builtins: frozenset[str] = frozenset()
     if names & _LOOK_UP:
         instructions = chain.from_iterable(map(dis.get_instructions, codes))
         builtins = _LOOK_UP & {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}

@@ -90,7 +90,7 @@ class _Connection:
                 self._incoming.write(self._read(timeout_s))
         self.http.initiate_connection()
         settings = {SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES, SettingCodes.MAX_FRAME_SIZE: READ_BYTES}
-        self.http.update_settings({**settings})
+        self.http.update_settings({int(code): value for code, value in settings.items()})
         self.http.increment_flow_control_window(WINDOW_BYTES)
         while self.http.local_settings.initial_window_size != WINDOW_BYTES:  # until the server has agreed
             self.receive(timeout_s)
