@@ -6,7 +6,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import lru_cache, partial
@@ -38,7 +38,7 @@ _inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns tho
 
 
 class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """The item of a task of a durable job. Other languages can write the first two fields."""
+    """The item of a task of a workflow. Other languages can write the first two fields."""
 
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
@@ -47,6 +47,7 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments
     is_child: bool = False
+    has_failed: bool = False  #: whether the step has had its first attempt in the process of the workflow
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
@@ -55,15 +56,21 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
 class Input:
     """The base class of the futures of steps. In arguments, their values take their place."""
 
+    is_step = True  #: tells the pickler to use `__reduce__`, although this is a future
     number: int
+
+    def step_number(self) -> int:
+        """Return the step whose value replaces this future."""
+        return self.number
 
     def __reduce__(self) -> tuple[Any, ...]:
         if (found := _found.get()) is None:
             raise TypeError(
                 "the future of a step can only be passed as an argument, and not in a closure or a result"
             )
-        found[self.number] = None
-        return _input, (self.number,)
+        number = self.step_number()
+        found[number] = None
+        return _input, (number,)
 
 
 def _input(number: int) -> Any:
@@ -77,7 +84,7 @@ def dump(value: object) -> tuple[bytes, tuple[int, ...]]:
         data = pickler.dumps(value)
     except packing.NeedsPackage:
         raise TypeError(
-            "a durable job cannot use handles, or futures from outside, because they end with their client; pass the "
+            "a workflow cannot use handles, or futures from outside, because they end with their client; pass the "
             "value, or return it from a step"
         ) from None
     finally:
@@ -138,7 +145,7 @@ class Store:
         until_s = time.monotonic() + STORE_S_MAX
         while True:
             try:
-                return action()
+                return Context().run(action)  # without the runner, which refuses the requests of clients
             except (ResourceExhausted, Unavailable, OutcomeUnknown) as error:
                 ask(self._process, StepRequest(no_room=str(error)[:ERROR_CHARS_MAX]))
                 until_s = time.monotonic() + STORE_S_MAX
@@ -178,7 +185,7 @@ def digest(value: object, depth: int = DIGEST_DEPTH) -> int:
             str(value).replace(running.working_dir, "") if running.working_dir else value
         )  # each process has a copy
     elif isinstance(value, Input):
-        text = f"step {value.number}"
+        text = f"step {value.step_number()}"
     elif isinstance(value, Enum):
         text = value.name
     elif isinstance(value, list | tuple) and depth:

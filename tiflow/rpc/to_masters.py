@@ -27,6 +27,7 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
@@ -148,6 +149,7 @@ class MasterChannel:
             Unavailable: No master could process the request.
             OutcomeUnknown: A write may or may not have taken effect.
         """
+        refuse_in_workflow()
         kind, data, write = type(request), api.encode_request(request), not request.reads
         attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:

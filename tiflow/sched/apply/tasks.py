@@ -19,7 +19,17 @@ from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placem
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
-from tiflow.spec.model import AMOUNT_MAX, EXECUTOR_FAULT, NOT_STARTED, Command, GroupSpec, Millis, RetryPolicy
+from tiflow.spec.model import (
+    AMOUNT_MAX,
+    EXECUTOR_FAULT,
+    MASTER_GROUP,
+    NOT_STARTED,
+    Command,
+    GroupSpec,
+    Millis,
+    RetryPolicy,
+)
+from tiflow.spec.steps import Crash
 
 
 def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
@@ -439,6 +449,9 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
     elif job.spec.retries_max is not None:
         again = lowest(bits, job.spec.retries_max - job.retries)
         draft.jobs[job.id] = replace(job, retries=job.retries + again.bit_count())
+    if event.step and group.name == MASTER_GROUP:
+        crash = Crash(event.step, error[: draft.state.limits.error_chars_max])
+        draft.groups[group.uid, group.name] = replace(draft.groups[group.uid, group.name], crash=crash)
     if again:
         _log_attempts(draft, placement, again, "failed", error, again=True)
         wait_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, failures)
