@@ -388,13 +388,12 @@ class _CodePickler(BoundedPickler):
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
         if _is_by_value(reduced):
             held: list[object] = []
-            if isinstance(definition, FunctionType):
+            if isinstance(definition, FunctionType) and definition.__globals__.get("__name__") in MAIN_NAMES:
                 named = reduced[2][1]["__globals__"]
                 for name in [name for name, value in named.items() if not _is_code(value)]:
                     del named[name]
-                if definition.__globals__ is self._main:
-                    held += [*(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()]
-                    held += [cell.cell_contents for cell in definition.__closure__ or ()]
+                held += [*(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()]
+                held += [cell.cell_contents for cell in definition.__closure__ or ()]
             elif isinstance(definition, type):
                 held += [value for name, value in vars(definition).items() if not name.startswith("_")]
             if not all(_is_code(one) or isinstance(one, int | float | Enum | None) for one in held):
@@ -404,6 +403,8 @@ class _CodePickler(BoundedPickler):
 
 def _is_code(value: object) -> bool:
     kind = type(value)
+    if kind.__module__ == "dataclasses":  # markers in the methods that it generates
+        return True
     return issubclass(kind, (*script.DEFINED, BuiltinFunctionType, ModuleType)) or hasattr(kind, "__get__")
 
 
