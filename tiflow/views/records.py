@@ -145,12 +145,12 @@ class JobInfo(Struct, frozen=True):
     @property
     def long_running(self) -> bool:
         """Whether the job has a job master."""
-        return self.type not in ("python", "command", "pool", "workflow", "")
+        return self.type not in ("python", "command", "calls", "workflow", "")
 
     @property
     def has_members(self) -> bool:
         """Whether this is a long-running job, with a job master and workers."""
-        return self.type not in ("command", "python", "pool")
+        return self.type not in ("command", "python", "calls")
 
     @property
     def ended(self) -> bool:
@@ -246,6 +246,7 @@ class PoolInfo(Struct, frozen=True):
     error: str = ""
     kept: tuple[str, ...] = ()  #: groups that could not be dropped because they have not ended
     preparing: tuple[str, ...] = ()  #: what executors do before calls can start
+    added: int = 0  #: number of the last group that was added
 
 
 class ProjectInfo(Struct, frozen=True):
