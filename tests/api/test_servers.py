@@ -1,4 +1,4 @@
-"""Clients in programs that fork or use gevent."""
+"""Clients in programs that fork, or use gevent or pydantic."""
 
 import os
 import socket
@@ -54,8 +54,22 @@ for start in (slow.submit, tiflow.workflow(lambda: tiflow.sleep(0.5)).start):
     assert len(ticks) > 2
 """
 
+PYDANTIC = """
+import typing, pydantic, tiflow
+T = typing.TypeVar("T")
+class Price(pydantic.BaseModel):
+    cents: int
+class Page(pydantic.BaseModel, typing.Generic[T]):
+    items: list[T]
+@tiflow.task
+def extend(page):
+    return Page[Price](items=[*page.items, {"cents": 2}]), isinstance(page, Page[Price])
+page = Page[Price](items=[Price(cents=1)])
+assert tiflow.gather(extend.map([page] * 4)) == [extend(page)] * 4
+"""
 
-@pytest.mark.parametrize("script", [FORKS, GEVENT], ids=["forks_during_calls", "gevent"])
+
+@pytest.mark.parametrize("script", [FORKS, GEVENT, PYDANTIC], ids=["forks_during_calls", "gevent", "pydantic"])
 def test_calls_and_jobs_work(cluster: Cluster, script: str):
     environment = os.environ | cluster.client_environment()
     subprocess.run([sys.executable, "-c", script], env=environment, check=True, timeout=LONG_S)

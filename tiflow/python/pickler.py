@@ -104,6 +104,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if kind is FunctionType:
             return self._reduce_function(obj)
         if issubclass(kind, type):
+            generic = vars(obj).get("__pydantic_generic_metadata__", {})
+            if generic.get("origin") is not None:  # `Page[Price]` must be the class that pydantic has cached
+                return operator.getitem, (generic["origin"], generic["args"])
             self._classes.append(obj)
             return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
         if issubclass(kind, Function):
