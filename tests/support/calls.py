@@ -16,3 +16,20 @@ def start_map(
     client: Client, function: str | Callable[..., Any], /, *iterables: Iterable[Any], **options: Any
 ) -> Job[list[Any]]:
     return starting.start_map(client, function, iterables, {}, options)
+
+
+def spec_of(job: Job[Any]) -> JobSpec:
+    spec = job.info(spec=True).spec
+    assert spec is not None
+    return spec
+
+
+def steps_of(job: Job[Any], *, start: int = 1, limit: int = 1_000) -> JobSteps:
+    steps = job.info(details=True, steps_from=start, steps_limit=limit).steps
+    assert steps is not None
+    return steps
+
+
+def failures(job: Job[Any]) -> list[Result]:
+    """Wait for the job, and return the records of its failed tasks."""
+    return [result for result in job.results(details=True) if result.state == "failed"]
