@@ -6,6 +6,9 @@ from typing import Any
 from tiflow.client import starting
 from tiflow.client.client import Client
 from tiflow.client.job import Job
+from tiflow.client.results import Result
+from tiflow.spec.model import JobSpec
+from tiflow.views.steps import JobSteps
 
 
 def start(client: Client, function: str | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
@@ -13,9 +16,12 @@ def start(client: Client, function: str | Callable[..., Any], /, *args: Any, **o
 
 
 def start_map(
-    client: Client, function: str | Callable[..., Any], /, *iterables: Iterable[Any], **options: Any
+    client: Client, function: str | Callable[..., Any], /, *iterables: Iterable[Any], path: Any = None, **options: Any
 ) -> Job[list[Any]]:
-    return starting.start_map(client, function, iterables, {}, options)
+    """`path` has the directories from which the executors import, as in a job file."""
+    if path is not None:
+        path = [str(entry) for entry in (path if isinstance(path, list | tuple) else [path])]
+    return starting.start_map(client, function, iterables, {}, options, path)
 
 
 def spec_of(job: Job[Any]) -> JobSpec:

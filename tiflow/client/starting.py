@@ -24,7 +24,7 @@ from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.names import project_in
-from tiflow.spec.options import COMMAND, START, check_options
+from tiflow.spec.options import COMMAND, START, check_options, plain
 from tiflow.views.records import JobInfo
 
 
@@ -45,17 +45,18 @@ def start_map(
     iterables: Sequence[Iterable[Any]],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
+    path: Sequence[str] | None = None,
 ) -> Job[list[Any]]:
     """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
     for items in iterables:
         if isinstance(items, str | bytes):
             raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     if len(iterables) == 1 and not kwargs:
-        return _start_python(client, function, iterables[0], options, is_call=False)
+        return _start_python(client, function, iterables[0], options, path, is_call=False)
     rows: Iterable[Any] = (submission.Arguments(args, dict(kwargs)) for args in zip(*iterables, strict=True))
     if all(isinstance(items, Sized) for items in iterables):
         rows = list(rows)
-    return _start_python(client, function, rows, options, is_call=False)
+    return _start_python(client, function, rows, options, path, is_call=False)
 
 
 def _start_python(
@@ -63,13 +64,14 @@ def _start_python(
     function: str | Callable[..., Any],
     items: Iterable[Any],
     options: Mapping[str, Any],
+    path: Sequence[str] | None = None,
     *,
     is_call: bool,
 ) -> Job[Any]:
     given = check_options(options, START)
     submission.check_imported()
     with upload_for(client, given) as upload:
-        work, blocks, attachments = submission.python_work(function, items, None, upload)
+        work, blocks, attachments = submission.python_work(function, items, path, upload)
         group = _group(work, given, count=items_count(blocks), items=blocks, attachments=attachments)
         return ship_and_submit(client, job_spec((group,), given, is_call=is_call), upload)
 
@@ -132,7 +134,7 @@ def _spec_of(given: object) -> JobSpec:
     if isinstance(given, str | os.PathLike):
         return job_file.load_job(given)
     if isinstance(given, Mapping):
-        return job_file.parse_job(dict(given), "spec", Path.cwd())
+        return job_file.parse_job(plain(given), "spec", Path.cwd())
     raise InvalidArgument(
         f"spec = {given!r:.80}: must be the path of a job file, a dict with its keys, or what tiflow.load_job "
         "returns; for a function, write tiflow.task(function).start(...)"
