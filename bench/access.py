@@ -65,7 +65,7 @@ def main() -> None:
         options = {} if kind == "loopback" else {kind: True}
         with Cluster(masters=1, executors=0, patches={"m1": PATCH}, **options) as cluster:
             admin = cluster.client()
-            admin.run_command(["true"], id="job")
+            admin.command(["true"], id="job")
             callers = {"certificate": admin} if kind == "tls" else {}
             for name, projects in (("token", []), ("token for one project", ["default"])):
                 token = admin.tokens.create("user", "viewer", projects=projects)

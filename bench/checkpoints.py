@@ -33,7 +33,7 @@ def main() -> None:
 
 def measure(place: str, url: str) -> None:
     with Cluster(masters=3, executors=0, metadata_url=url) as cluster:
-        job = cluster.client().run_command(["true"], id="bench")
+        job = cluster.client().command(["true"], id="bench")
         address = cluster.addresses[cluster.wait_leader()]
         for size, puts, callers, keys in LOADS:
             took_s, waits_s = asyncio.run(drive(address, job.uid, puts, callers, os.urandom(size), keys))

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.support.calls import start
+from tests.support.calls import steps_of
 import tiflow
 from bench.processes import cpu_s, tree
 from tests.support.cluster import Cluster, eventually
@@ -63,7 +65,7 @@ def latency(cluster: Cluster, client: tiflow.Client) -> None:
     job = waiter.start(0)
     print(f"a commit, as a client sees it: {median_ms(lambda: job.signal('other')):.1f} ms")
     job.cancel()
-    print(f"a plain job of one task: {median_ms(lambda: client.run(add, 1, 2)):.1f} ms")
+    print(f"a plain job of one task: {median_ms(lambda: start(client, add, 1, 2).result()):.1f} ms")
     print(f"a job of no steps: {median_ms(lambda: in_a_row.start(0).result()):.1f} ms")
     print(f"a job of three steps: {median_ms(lambda: in_a_row.start(3).result()):.1f} ms (goal: 15)")
 
@@ -103,8 +105,8 @@ def waiting(cluster: Cluster, client: tiflow.Client) -> None:
     with ThreadPoolExecutor(SLOTS) as threads:
         jobs = list(threads.map(waiter.submit, [2] * WAITING))
     for job in jobs[-2 * SLOTS :]:
-        eventually(lambda job=job: job.steps().total == 3, within_s=600)
-    eventually(lambda: not any(executor.running for executor in client.executors()), within_s=600)
+        eventually(lambda job=job: steps_of(job).total == 3, within_s=600)
+    eventually(lambda: not any(executor.running for executor in client.admin.executors()), within_s=600)
     grown = ", ".join(f"{now - then:.0f}" for now, then in zip(resident_mb(), before, strict=True))
     print(f"{WAITING:,} waiting jobs: the masters have grown by {grown} MB (goal: 100)")
     print(f"a job of three steps beside them: {median_ms(lambda: in_a_row.start(3).result()):.1f} ms")

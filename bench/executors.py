@@ -24,6 +24,8 @@ import click
 from rich.console import Console
 from rich.table import Table
 
+from tests.support.calls import start_map
+from typing import Any
 import tiflow
 from bench.failover import WORK
 from bench.processes import rss_mb, tree
@@ -72,17 +74,17 @@ class Attempts:
 
 def run_tasks_on_e1(
     cluster: Cluster, client: tiflow.Client, seconds: float
-) -> tuple[tiflow.JobHandle, Path, set[int]]:
+) -> tuple[tiflow.Job[Any], Path, set[int]]:
     """Start a job with TASKS tasks on e1. Returns the job, its file of marks, and the indexes of these tasks."""
     for _ in range(5):
         file = Path(tempfile.mkdtemp(dir=cluster.directory)) / "marks"
-        job = client.run_python("marks:hold", [[str(file), seconds]] * (2 * TASKS + 1), path=WORK)
+        job = start_map(client, "marks:hold", [[str(file), seconds]] * (2 * TASKS + 1), path=WORK)
         eventually(lambda file=file: len(Attempts(file).spans) == 2 * TASKS + 1, within_s=30)
         indexes = {task.index for task in job.tasks(limit=1_000) if task.executor == "e1"}
         if len(indexes) == TASKS:
             return job, file, indexes
         job.cancel()  # on a busy machine, the session of e1 may have been interrupted
-        job.wait(timeout_s=60)
+        job.wait(timeout=60)
         cluster.wait_executors(2, within_s=30)
     raise AssertionError(f"{len(indexes)} tasks on e1, not {TASKS}")
 
@@ -112,7 +114,7 @@ def measure_recovery(
             outcome.measured_s.append(max(Attempts(file).began(2)[index] for index in indexes) - began_s)
             repair(cluster)
             job.cancel()
-            job.wait(timeout_s=60)
+            job.wait(timeout=60)
             cluster.wait_executors(2, within_s=30)
             gaps_s = Attempts(file).gaps_s()
             outcome.violations += [f"two attempts overlapped by {-gap * 1_000:.0f} ms" for gap in gaps_s if gap <= 0]
@@ -166,7 +168,7 @@ def executor_frozen(trials: int, network: Network) -> Outcome:
                     os.kill(pid, signal.SIGCONT)
             eventually(lambda old=old: not any(map(alive, old)), within_s=10, every_s=0.001)
             outcome.measured_s.append(time.monotonic() - began_s)
-            values = {result.index: result.value for result in job.results()}
+            values = {result.index: result.value for result in job.results(details=True)}
             late = [index for index, value in values.items() if value != 1 + (index in indexes)]
             outcome.violations += [f"task {index} ended as attempt {values[index]}" for index in late]
             cluster.wait_executors(2, within_s=30)
@@ -184,14 +186,14 @@ def leader_killed(trials: int, network: Network) -> Outcome:
         for _ in range(trials):
             directory = tempfile.mkdtemp(dir=cluster.directory)
             seconds = [f"{random.uniform(0.5, 4):.2f}" for _ in range(200)]
-            job = client.run_command(["sh", "-c", script, directory], items=seconds)
+            job = client.command(["sh", "-c", script, directory], items=seconds)
             eventually(lambda directory=directory: len(os.listdir(directory)) == 200, within_s=30)
             leader = cluster.wait_leader()
             cluster.kill(leader)
             began_s = time.monotonic()
             cluster.wait_leader()
             outcome.measured_s.append(time.monotonic() - began_s)
-            info = job.wait(timeout_s=60)
+            info = job.wait(timeout=60)
             names = sorted(os.listdir(directory))
             if info.succeeded != 200 or names != sorted(f"{index}.1" for index in range(200)):
                 outcome.violations.append(f"{info.succeeded} of 200 succeeded, {len(names)} attempts")
@@ -212,9 +214,9 @@ def memory(tasks: int) -> Table:
         client = cluster.client()
         seen: list[dict[str, float]] = []
         for _ in range(3):
-            job = client.run_python("marks:echo", range(tasks), path=WORK)
-            assert job.wait(timeout_s=600).succeeded == tasks
-            client.delete(job.id)
+            job = start_map(client, "marks:echo", range(tasks), path=WORK)
+            assert job.wait(timeout=600).succeeded == tasks
+            client.job(job.id).delete()
             time.sleep(2)  # until the projector and the journal are idle
             found = {f"{name} (leader)" if name == cluster.leader() else name: rss_mb(cluster.pid(name))
                      for name in cluster.masters}  # fmt: skip
@@ -236,7 +238,7 @@ def round_trip() -> Table:
         client = cluster.client()
 
         def task() -> None:
-            list(client.run_python("marks:echo", [0], path=WORK).results())
+            list(start_map(client, "marks:echo", [0], path=WORK).results())
 
         fd = os.open(cluster.directory / "fsync", os.O_WRONLY | os.O_CREAT)
 

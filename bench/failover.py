@@ -11,6 +11,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 
 WORK = [str(Path(__file__).resolve().parents[1] / "tests/support/work")]
@@ -25,16 +26,16 @@ def leader_killed(trials: int) -> Table:
     with Cluster(masters=3, executors=2, slots=2) as cluster:
         client = cluster.client()
         for trial in range(trials):
-            job = client.run_python("marks:slow", [4.0] * 2, path=WORK)
+            job = start_map(client, "marks:slow", [4.0] * 2, path=WORK)
             eventually(lambda job=job: job.info().running == 2)
             leader = cluster.wait_leader()
             cluster.kill(leader)
             killed_s = time.monotonic()
-            after = client.run_command(["true"], id=f"after-{trial}")
+            after = client.command(["true"], id=f"after-{trial}")
             elected_s = time.monotonic() - killed_s
             after.wait()
             dispatched_s = time.monotonic() - killed_s
-            restarts = sum(result.attempt - 1 for result in job.results())
+            restarts = sum(result.attempt - 1 for result in job.results(details=True))
             dispatches.append(dispatched_s)
             table.add_row(str(trial + 1), f"{elected_s:.2f}", f"{dispatched_s:.2f}", str(restarts))
             cluster.restart(leader)
@@ -52,7 +53,7 @@ def executor_killed(trials: int) -> Table:
     with Cluster(masters=3, executors=2, slots=2) as cluster:
         client = cluster.client()
         for trial in range(trials):
-            job = client.run_python("marks:slow", [2.0, 2.0], path=WORK)
+            job = start_map(client, "marks:slow", [2.0, 2.0], path=WORK)
             eventually(lambda job=job: {task.executor for task in job.tasks()} == {"e1", "e2"})
             cluster.kill("e1")
             killed_s = time.monotonic()

@@ -23,6 +23,7 @@ from rich.console import Console
 from rich.table import Table
 from wordcount import count_words
 
+from tiflow.client import job as job_module
 import tiflow
 
 HERE = Path(__file__).resolve().parent
@@ -68,14 +69,14 @@ def main() -> int:
 
 def run(timeline: Timeline, cluster: dict[str, Any], paths: list[str], expected: Counter[str]) -> int:
     with tiflow.connect(cluster["master_addrs"]) as client:
-        job = client.run_python("wordcount:count_words", paths, id="wordcount", path=[str(HERE)])
+        job = tiflow.task("wordcount:count_words", id="wordcount").start_map(paths)
         timeline.print(f"submitted job {job.id}: one task per file")
         started_s = time.monotonic()
         merged: Counter[str] = Counter()
         kills = iter(((0.25, kill_leader), (0.50, kill_executor), (2.0, None)))
         at, kill = next(kills)
         received = 0
-        for result in job.results(ordered=False, outcomes=True, rerun_lost=True):
+        for result in job.results(ordered=False, rerun_lost=True, details=True):
             if result.error:
                 timeline.print(f"[red]task {result.index} failed: {result.error}[/red]")
                 continue
@@ -86,7 +87,7 @@ def run(timeline: Timeline, cluster: dict[str, Any], paths: list[str], expected:
                 at, kill = next(kills)
         took_s = time.monotonic() - started_s
         timeline.print(
-            f"job {job.id} is {client.get(job.id).state}: {len(paths) / took_s:,.0f} files/s, {took_s:.2f} s"
+            f"job {job.id} is {client.job(job.id).info().state}: {len(paths) / took_s:,.0f} files/s, {took_s:.2f} s"
         )
         return check_result(client, job.id, merged, expected, len(paths))
 
@@ -99,7 +100,7 @@ def check_result(
         f"the counts of all {len(expected):,} words are right": merged == expected,
         f"the log contains the end of each of the {total:,} tasks": set(finishes) == set(range(total)),
         "each task finished exactly once": all(count == 1 for count in finishes.values()),
-        "the job is succeeded": client.get(job_id).state == "succeeded",
+        "the job is succeeded": client.job(job_id).info().state == "succeeded",
     }
     console.print(frequency_table(merged))
     for text, holds in checks.items():
@@ -116,9 +117,9 @@ def finish_counts(client: "tiflow.Client", job_id: str) -> tuple[Counter[int], i
         The number of finishes of each task, the number of tasks that finished after their first attempt, and the
         number of finishes that do not count because their result was lost with an executor before it was fetched.
     """
-    gone = {executor.uid for executor in client.executors() if executor.state == "gone"}
+    gone = {executor.uid for executor in client.admin.executors() if executor.state == "gone"}
     finishes: dict[int, dict[int, list[str]]] = {}
-    for ended in client.history(job_id):
+    for ended in job_module.task_ends(client.job(job_id)):
         if ended.outcome == "succeeded":
             for index in range(ended.start, ended.stop):
                 finishes.setdefault(index, {}).setdefault(ended.attempt, []).append(ended.executor)
@@ -135,7 +136,7 @@ def finish_counts(client: "tiflow.Client", job_id: str) -> tuple[Counter[int], i
 
 
 def kill_leader(client: "tiflow.Client", cluster: dict[str, Any]) -> str:
-    leader = next(master for master in client.raft_status() if master.role == "leader")
+    leader = next(master for master in client.admin.raft_status() if master.role == "leader")
     os.kill(leader.pid, signal.SIGKILL)
     return f"[bold]killed the leader {leader.name}[/bold] (kill -9 {leader.pid})"
 

@@ -20,7 +20,7 @@ def count_primes(below):
 async def primes(request):
     try:
         count = await count_primes.submit(int(request.match_info["below"]))  # other requests go on meanwhile
-    except (tiflow.TaskFailed, tiflow.BrokenPool, tiflow.Unavailable) as error:
+    except (tiflow.TaskFailed, tiflow.BrokenPool, tiflow.errors.Unavailable) as error:
         raise web.HTTPServiceUnavailable(text=str(error)) from error
     return web.json_response({"primes": count})
 

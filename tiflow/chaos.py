@@ -180,7 +180,7 @@ class Chaos:
     def _submit(self, id: str, config: dict[str, Any]) -> None:
         def submit() -> None:
             with suppress(AlreadyExists):  # the response to an earlier attempt was lost; the id is unique
-                self._client.run_job("fake", config, id=id)
+                self._client.start({"type": "fake", "config": config}, id=id)
 
         self._retry_while_unavailable(submit, self._within_s)
 
@@ -217,7 +217,7 @@ class Chaos:
 
     def _check_results(self, id: str, keys: list[str], target: dict[str, int]) -> None:
         results = self._retry_while_unavailable(
-            lambda: list(self._client.results(id, rerun_lost=True)), self._within_s
+            lambda: list(self._client.job(id).results(details=True, rerun_lost=True)), self._within_s
         )
         got = {(one.group, one.index): one.value for one in results}
         truth = self._source.counts()
@@ -232,7 +232,7 @@ class Chaos:
     def _forget(self, id: str, keys: list[str]) -> None:
         def delete() -> None:
             with suppress(NotFound):  # the response to an earlier attempt was lost
-                self._client.delete(id)
+                self._client.job(id).delete()
 
         self._retry_while_unavailable(delete, self._within_s)
         self._source.drop(keys)
@@ -240,7 +240,7 @@ class Chaos:
     # ---- helpers
 
     def _get(self, id: str) -> JobInfo:
-        return self._retry_while_unavailable(lambda: self._client.get(id), self._within_s)
+        return self._retry_while_unavailable(lambda: self._client.job(id).info(), self._within_s)
 
     def _lagging(self, info: JobInfo, keys: list[str]) -> dict[str, str]:
         """Return the keys whose counts are not up to date yet. Raises Violation if a count is wrong."""
@@ -258,7 +258,7 @@ class Chaos:
             lines.append(f"  {one.name}: {one.state}, attempt {one.attempt}, on {one.executor or 'no executor'}")
             lines.append(f"    {one.status} {one.error}".rstrip())
         with suppress(TiflowError):
-            lines += [f"  {one.summary}" for one in self._client.explain(info.id)]
+            lines += [f"  {one.summary}" for one in self._client.job(info.id).info().explanations]
         return "\n".join(lines)
 
     def _retry_while_unavailable(self, call: Callable[[], T], within_s: float) -> T:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import numpy as np
 
+from tests.support.calls import start
+from tests.support.calls import start_map
 import tiflow
 from tests.support import stores
 from tests.support.cluster import Cluster
@@ -62,9 +64,9 @@ def many_arguments(cluster: Cluster, client: tiflow.Client) -> None:
 
 def many_items(cluster: Cluster, client: tiflow.Client, count: int) -> None:
     with measured(cluster, f"submit {count:,} items"):
-        job = client.run_python(abs, range(count))
+        job = start_map(client, abs, range(count))
     began_s = time.monotonic()
-    assert sum(result.value for result in job.results()) == count * (count - 1) // 2
+    assert sum(job.results()) == count * (count - 1) // 2
     print(f"{'run them and read their results':<42} {time.monotonic() - began_s:6.2f} s")
 
 
@@ -79,7 +81,7 @@ def main() -> None:
         client = cluster.client()
         if options.through_masters:
             stores.use_only_relays(client)
-        client.run(abs, 0)
+        start(client, abs, 0).result()
         one_array(cluster, client, options.gib)
         many_arguments(cluster, client)
         many_items(cluster, client, options.items)

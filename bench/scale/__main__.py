@@ -90,7 +90,7 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
             cluster.pid(leader),
             cluster.status()[leader].term,
         )
-        assert client.get(history.job_id(jobs // 2)).ended
+        assert client.job(history.job_id(jobs // 2)).info().ended
         time.sleep(IDLE_S / 2)
         idle = cpu_percent(pid, partial(time.sleep, IDLE_S))
         depths = (0, *(history.FIRST_UID + jobs * tenths // 10 for tenths in (1, 5, 9)))
@@ -100,9 +100,9 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
         counts: list[int] = []
         busy = cpu_percent(pid, lambda: counts.extend(load(client, pages, options)))
         lags_ms = [lag_s * 1_000 for lag_s in lag.read(lags)]
-        eventually(lambda: client.cluster_status().jobs.keys() <= {"succeeded", "failed"}, within_s=60)
-        assert sum(client.cluster_status().jobs.values()) == jobs + counts[0], "jobs were lost or doubled"
-        place_ms = p99([job.started_at_ms - job.submitted_at_ms for job in client.list(limit=min(counts[0], 1_000))])
+        eventually(lambda: client.admin.cluster_status().jobs.keys() <= {"succeeded", "failed"}, within_s=60)
+        assert sum(client.admin.cluster_status().jobs.values()) == jobs + counts[0], "jobs were lost or doubled"
+        place_ms = p99([job.started_at_ms - job.submitted_at_ms for job in client.jobs(limit=min(counts[0], 1_000))])
         elections = max(master.term for master in cluster.status().values()) - term
         memory = max(peak_mb(cluster.pid(name)) for name in cluster.masters)
         rates = [round(count / options.seconds) for count in counts]
@@ -141,7 +141,7 @@ def load(client: tiflow.Client, pages: list[Callable[[], object]], options: argp
         return count
 
     with ThreadPoolExecutor(SUBMITTERS + LISTERS) as pool:
-        submit, read = partial(client.run_command, ["true"]), lambda: random.choice(pages)()
+        submit, read = partial(client.command, ["true"]), lambda: random.choice(pages)()
         jobs = pool.map(repeat, [submit] * SUBMITTERS, [options.jobs_per_s / SUBMITTERS] * SUBMITTERS)
         listed = pool.map(repeat, [read] * LISTERS, [options.pages_per_s / LISTERS] * LISTERS)
         return [sum(jobs), sum(listed)]

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from tests.support.calls import start_map
 import tiflow
 from bench.processes import cpu_s, tree
 from tests.support.cluster import Cluster
@@ -35,8 +36,8 @@ print((used() - before) * 10)
 
 
 def run_job(client: tiflow.Client, tasks: int = 1, **options: Any) -> None:
-    job = client.run_python("noop:echo", range(tasks), path=WORK, **options)
-    assert [result.value for result in job.results()] == list(range(tasks))
+    job = start_map(client, "noop:echo", range(tasks), path=WORK, **options)
+    assert list(job.results()) == list(range(tasks))
 
 
 def latencies_ms(action: Callable[[], object], pause_s: float = 0.0, count: int = SINGLES) -> list[float]:
@@ -70,7 +71,7 @@ class Measurements:
         return self._single("one Python task", lambda: run_job(self._client))
 
     def command(self) -> Figures:
-        return self._single("one command", lambda: list(self._client.run_command(["true"]).results()))
+        return self._single("one command", lambda: list(self._client.command(["true"]).results(details=True)))
 
     def _single(self, what: str, action: Callable[[], object]) -> Figures:
         times = latencies_ms(action)

@@ -31,7 +31,7 @@ def growth_mb(pid: int, download: Callable[[], int], size_bytes: int) -> float:
 def measure() -> list[tuple[str, float, float]]:
     with Cluster(masters=1, executors=1, executor_config={"log-bytes-max": 2 * LOG_BYTES}) as cluster:
         client = cluster.client()
-        job = client.run_command(["sh", "-c", f"yes a line of a log | head -c {LOG_BYTES}"])
+        job = client.command(["sh", "-c", f"yes a line of a log | head -c {LOG_BYTES}"])
 
         def http(query: str) -> int:
             with closing(HTTPConnection(cluster.http_addresses["m1"])) as connection:
@@ -42,7 +42,7 @@ def measure() -> list[tuple[str, float, float]]:
 
         def grpc() -> int:
             logs = pb.LogsRequest(job_uid=job.uid, group="main").SerializeToString()
-            request = api.ReadExecutor(client.executors()[0].uid, "Logs", logs)
+            request = api.ReadExecutor(client.admin.executors()[0].uid, "Logs", logs)
             replies = client._masters.stream(lambda: request, limit_s=None)
             sizes = (len(pb.LogChunk.FromString(reply).data) for reply in replies)
             first = next(sizes)

@@ -12,6 +12,7 @@ deleted after each test, so the order of the tests does not matter.
 from collections.abc import Iterator
 from contextlib import suppress
 
+from tests.support.calls import spec_of
 import pytest
 
 import tiflow
@@ -28,10 +29,10 @@ def shared_cluster() -> Iterator[tuple[Cluster, tiflow.Client]]:
         client = cluster.client(token=cluster.admin_token())
         client.projects.set(TENANT)
         client.projects.set(RESIDENT)
-        finished = client.run_command(["true"], project=RESIDENT)
+        finished = client.command(["true"], project=RESIDENT)
         finished.wait()
-        client.schedules.create(RESIDENT, client.spec(finished.id), "@yearly", paused=True)
-        client.run_command(["true"], project=RESIDENT, selectors=["nowhere"]).pause()
+        client.schedules.create(RESIDENT, spec_of(client.job(finished.id)), "@yearly", paused=True)
+        client.command(["true"], project=RESIDENT, selectors=["nowhere"]).pause()
         yield cluster, client
 
 
@@ -68,11 +69,11 @@ def admin(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def remove_jobs(client: tiflow.Client) -> list[str]:
     """Cancel the running jobs of tests, and delete their ended jobs. Return the ids of the jobs that were found."""
-    jobs = [job for job in client.list(limit=1_000) if job.project != RESIDENT]
+    jobs = [job for job in client.jobs(limit=1_000) if job.project != RESIDENT]
     for job in jobs:
         with suppress(tiflow.NotFound):  # pools delete their own jobs
             if job.ended:
-                client.delete(job.id)
+                client.job(job.id).delete()
             else:
-                client.cancel(job.id)
+                client.job(job.id).cancel()
     return [job.id for job in jobs]

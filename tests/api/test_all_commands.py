@@ -70,7 +70,7 @@ def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeyp
 def test_the_shell_completes_names(cluster: Cluster, capfd, monkeypatch: pytest.MonkeyPatch):
     client = cluster.client()
     for id in ("nightly-1", "nightly-2", "at-night"):
-        client.run_command(["true"], id=id)
+        client.command(["true"], id=id)
 
     def complete(words: str, addresses: str = cluster.master_addrs) -> set[str]:
         line = f"tiflow --master-addrs {addresses} {words}"

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
 from tiflow.spec.items import items_encode
@@ -41,7 +42,7 @@ def test_a_group_without_tasks_does_not_block_the_groups_after_it(cluster: Clust
     """)
 
     ran = cluster.cli("job", "run", str(file))
-    nothing = cluster.client().run_python("math:sqrt", [])
+    nothing = start_map(cluster.client(), "math:sqrt", [])
 
     assert ran.returncode == 0, ran.stderr
     assert f"group convert has no tasks: no file matches {tmp_path}/*.csv\n" in ran.stderr
@@ -53,7 +54,7 @@ def test_waiting_and_skipped_tasks_are_shown_with_the_reason(cluster: Cluster, t
     gate = tmp_path / "gate"
     script = f"until test -e {gate}; do sleep 0.05; done; exit 1"
     once = RetryPolicy(attempts=1)
-    job = cluster.client().submit(
+    job = cluster.client().start(
         JobSpec(
             "",
             (
@@ -71,8 +72,8 @@ def test_waiting_and_skipped_tasks_are_shown_with_the_reason(cluster: Cluster, t
     assert [task.reason for task in job.tasks(group="second")] == ["after first"] * 2
     gate.touch()
 
-    info = job.wait(timeout_s=20)
+    info = job.wait(timeout=20)
     assert (info.state, info.failed, info.skipped, info.succeeded) == ("failed", 1, 2, 1)
-    assert [result.state for result in job.results(outcomes=True)] == ["failed", "skipped", "skipped", "succeeded"]
+    assert [result.state for result in job.results(details=True)] == ["failed", "skipped", "skipped", "succeeded"]
     output = cluster.cli("job", "tasks", job.id, "--group", "second", check=True).stdout
     assert output.count("skipped, because not all tasks of first succeeded") == 2

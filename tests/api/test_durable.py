@@ -13,6 +13,8 @@ import urllib.error
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.calls import steps_of
+from typing import Any
 import pytest
 
 import tiflow
@@ -39,10 +41,10 @@ def names(log: Path) -> list[str]:
 
 
 def result(function, *args):
-    return run.start(function, *args).result(timeout_s=LONG_S)
+    return run.start(function, *args).result(timeout=LONG_S)
 
 
-def suspended(job: tiflow.JobHandle, reason: str) -> None:
+def suspended(job: tiflow.Job[Any], reason: str) -> None:
     eventually(lambda: reason in "".join((info := job.info()).waiting) and not info.groups[0].running, within_s=30)
 
 
@@ -56,17 +58,17 @@ def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_ste
 
     job = run.start(order)
     suspended(job, "step 3: signal go, at test_durable.py:")
-    assert not any(executor.running for executor in client.executors())
+    assert not any(executor.running for executor in client.admin.executors())
     job.pause()
-    client.signal(job.id, "go", {1, 2})
+    client.job(job.id).signal("go", {1, 2})
     job.signal("other")
     job.signal("go", "second")
     job.resume()
 
-    first, step, *signals, again = job.result(timeout_s=LONG_S)
+    first, step, *signals, again = job.result(timeout=LONG_S)
     assert log.read_text().splitlines() == ["first 1", "crash 1", "crash 2", "finally 3"]
     assert (first, step.job_id, step.number, step.attempt, signals) == (again, job.id, 2, 2, [{1, 2}, "second"])
-    with pytest.raises(tiflow.FailedPrecondition, match="no more signals"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="no more signals"):
         job.signal("go")
 
 
@@ -85,7 +87,7 @@ def test_a_chain_of_futures_runs_in_the_scheduler_while_the_function_has_no_proc
     eventually(lambda: names(log) == ["sum"], within_s=30)
     assert (tmp_path / "runs").read_text() == "run\n"
     (tmp_path / "end").touch()
-    assert 0 <= job.result(timeout_s=LONG_S) < 1
+    assert 0 <= job.result(timeout=LONG_S) < 1
 
 
 def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(log: Path):
@@ -148,10 +150,10 @@ def test_a_replay_that_differs_fails_and_harms_nothing(log: Path, tmp_path: Path
     (tmp_path / "changed").touch()
     job.signal("go")
     with pytest.raises(tiflow.TaskFailed, match=message):
-        job.result(timeout_s=LONG_S)
+        job.result(timeout=LONG_S)
     (tmp_path / "changed").unlink()
     job.retry()
-    job.result(timeout_s=LONG_S)
+    job.result(timeout=LONG_S)
     assert names(log) == ["first", "last"]
 
 
@@ -171,12 +173,12 @@ def test_a_retry_repeats_the_failed_steps_of_a_job_and_its_children_unless_it_ha
 
     job = run.start(parent)
     with pytest.raises(LookupError, match="input"):
-        job.result(timeout_s=LONG_S)
+        job.result(timeout=LONG_S)
     assert job.info().error == "LookupError: input"
     gate.touch()
     job.retry()
 
-    assert job.result(timeout_s=LONG_S) == ["input", "in-child"]
+    assert job.result(timeout=LONG_S) == ["input", "in-child"]
     assert sorted(names(log)) == ["child", "handled", "in-child", "in-child", "input", "input", "refund"]
 
 
@@ -206,7 +208,7 @@ def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Clie
     eventually(lambda: names(log), within_s=30)
     job.cancel()
 
-    assert [client.wait(id, timeout_s=LONG_S).state for id in (job.id, "canceled-child")] == ["canceled"] * 2
+    assert [client.job(id).wait(timeout=LONG_S).state for id in (job.id, "canceled-child")] == ["canceled"] * 2
     assert names(log) == ["before"]
 
 
@@ -260,7 +262,7 @@ def test_a_job_keeps_its_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     (tmp_path / "kept.py").unlink()
     job.signal("go")
 
-    assert job.result(timeout_s=LONG_S) == 1
+    assert job.result(timeout=LONG_S) == 1
 
 
 def test_a_job_gets_a_module_that_was_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -297,7 +299,7 @@ def test_a_job_can_catch_a_taken_id_and_an_exception_that_has_a_connection():
         children = [run.options(id="only-once").submit(int) for _ in range(2)]
         return children[0], type(children[1].exception()), tiflow.task(refuse).submit().exception().code
 
-    assert result(job) == (0, tiflow.AlreadyExists, 503)
+    assert result(job) == (0, tiflow.errors.AlreadyExists, 503)
 
 
 def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tiflow.Client, log: Path, tmp_path: Path):
@@ -310,19 +312,19 @@ def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tifl
 
     job = run.options(on_failure=alarm).start(collect)
     assert job.wait().state == "failed"
-    assert client.result(job.info().follow_up.id) == "LookupError: down"
-    began_at_ms = job.steps().steps[2].began_at_ms
+    assert client.job(job.info().follow_up.id).result() == "LookupError: down"
+    began_at_ms = steps_of(job).steps[2].began_at_ms
     (tmp_path / "gate").touch()
     job.retry()
 
-    assert job.result(timeout_s=LONG_S) == [1, "down"]
-    assert job.steps().steps[2].began_at_ms > began_at_ms
+    assert job.result(timeout=LONG_S) == [1, "down"]
+    assert steps_of(job).steps[2].began_at_ms > began_at_ms
 
 
 def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):
     job = run.options(on_success=tiflow.workflow(lambda *, channel="ops": channel)).start(int)
     job.wait()
-    assert client.result(job.info().follow_up.id) == "ops"
+    assert client.job(job.info().follow_up.id).result() == "ops"
 
 
 def test_what_a_step_changes_in_its_closure_is_not_compared():

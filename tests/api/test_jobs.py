@@ -6,6 +6,9 @@ import re
 import tarfile
 from pathlib import Path
 
+from tests.support.calls import spec_of
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import REPOSITORY, Cluster, eventually
@@ -20,18 +23,18 @@ ONCE = RetryPolicy(attempts=1)
 def test_results_come_back_in_the_order_of_the_items(cluster: Cluster):
     items = [None, 1, -2.5, "three", b"four", [5, [6]], {"seven": 8}]
 
-    job = cluster.client().run_python("marks:echo", items, path=WORK)
+    job = start_map(cluster.client(), "marks:echo", items, path=WORK)
 
-    assert [result.value for result in job.results()] == items
+    assert list(job.results()) == items
     assert job.info().state == "succeeded"
 
 
 def test_each_of_ten_thousand_tasks_finishes_once(cluster: Cluster):
     client = cluster.client()
-    job = client.run_python("marks:echo", range(10_000), path=WORK)
+    job = start_map(client, "marks:echo", range(10_000), path=WORK)
 
-    assert [result.value for result in job.results()] == list(range(10_000))
-    finishes = [index for ended in client.history(job.id) for index in range(ended.start, ended.stop)]
+    assert list(job.results()) == list(range(10_000))
+    finishes = [index for ended in job_module.task_ends(client.job(job.id)) for index in range(ended.start, ended.stop)]
     assert sorted(finishes) == list(range(10_000))
 
 
@@ -44,9 +47,9 @@ def test_a_small_job_is_placed_in_the_log_entry_that_submits_it(cluster: Cluster
 
     before = committed()
     for _ in range(40):
-        client.run_python("marks:echo", [0], path=WORK).wait()
+        start_map(client, "marks:echo", [0], path=WORK).wait()
     between = committed()
-    list(client.run_python("marks:slow", [0.15] * 20, path=WORK).results())
+    list(start_map(client, "marks:slow", [0.15] * 20, path=WORK).results())
     after = committed()
 
     assert between - before < 110, "80 for the jobs, and some regular entries of the leader"
@@ -54,22 +57,22 @@ def test_a_small_job_is_placed_in_the_log_entry_that_submits_it(cluster: Cluster
 
 
 def test_a_large_result_is_fetched_from_its_executor(cluster: Cluster):
-    job = cluster.client().run_python("marks:big", [3 << 20, 256], path=WORK)
+    job = start_map(cluster.client(), "marks:big", [3 << 20, 256], path=WORK)
 
-    sizes = [len(result.value) for result in job.results()]
+    sizes = [len(result) for result in job.results()]
 
     assert sizes == [3 << 20, 256]
 
 
 def test_a_command_runs_once_per_index_and_its_output_can_be_read(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
-    job = client.run_command(
+    job = client.command(
         ["sh", "-c", "echo task {index}; echo $WHO > {index}"], count=3, cwd=str(tmp_path), env={"WHO": "w{index}"}
     )
 
-    assert job.wait(timeout_s=20).state == "succeeded"
+    assert job.wait(timeout=20).state == "succeeded"
     assert [(tmp_path / str(index)).read_text() for index in range(3)] == ["w0\n", "w1\n", "w2\n"]
-    assert b"".join(chunk.data for chunk in client.logs(job.id, 2)) == b"task 2\n"
+    assert b"".join(chunk.data for chunk in client.job(job.id).logs(2)) == b"task 2\n"
 
 
 def test_the_documented_groups_of_tasks_run_in_order(cluster: Cluster, tmp_path: Path):
@@ -124,33 +127,33 @@ def test_the_stdout_of_a_command_can_be_its_result_and_its_output_files_can_be_f
     assert [(tmp_path / f"all/main/{index}/a/{index}.csv").read_text() for index in (0, 1)] == ["x\n", "y\n"]
     assert [path.name for path in (tmp_path / "one").rglob("*.csv")] == ["1.csv"]
     client = cluster.client()
-    assert b"`outputs` keeps files" in b"".join(chunk.data for chunk in client.logs("report", 0, stream="stderr"))
-    (_, file) = client.files("report")
-    client.delete("report")
+    assert b"`outputs` keeps files" in b"".join(chunk.data for chunk in client.job("report").logs(0, stream="stderr"))
+    (_, file) = client.job("report").files()
+    client.job("report").delete()
     eventually(lambda: not any(cluster.directory.glob("*/files/*")))
     with pytest.raises(NotFound, match=r"file a/1\.csv of task 1 of group main"):
-        list(client.read_file(file))
+        list(file.read())
 
 
 def test_the_output_of_a_function_is_in_its_log(cluster: Cluster):
     client = cluster.client()
-    job = client.run_python("marks:talk", ["a", "b"], path=WORK)
-    job.wait(timeout_s=20)
+    job = start_map(client, "marks:talk", ["a", "b"], path=WORK)
+    job.wait(timeout=20)
 
-    assert b"".join(chunk.data for chunk in client.logs(job.id, 1, stream="stdout")) == b"said b\n"
+    assert b"".join(chunk.data for chunk in client.job(job.id).logs(1, stream="stdout")) == b"said b\n"
 
 
 def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cluster):
     client = cluster.client()
     retry = RetryPolicy(attempts=3, backoff_s=0.01)
 
-    again = client.run_python("marks:fail_until", [[2]], path=WORK, retry=retry)
-    never = client.run_python("marks:fail", ["x"], path=WORK, retry=retry)
+    again = start_map(client, "marks:fail_until", [[2]], path=WORK, retry=retry)
+    never = start_map(client, "marks:fail", ["x"], path=WORK, retry=retry)
 
-    assert [result.value for result in again.results()] == [2]
+    assert list(again.results()) == [2]
     with pytest.raises(TaskFailed, match=f"task 0 of group main of job {never.id}: ValueError: no luck with x"):
         next(never.results())
-    result = next(never.results(outcomes=True))
+    result = next(never.results(details=True))
     assert (result.attempt, result.state) == (3, "failed")
     assert "ValueError: no luck with x" in result.error
     assert never.info().state == "failed"
@@ -158,19 +161,19 @@ def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cl
 
 
 def test_a_worker_process_that_dies_fails_only_its_own_task(cluster: Cluster):
-    job = cluster.client().run_python("marks:die", [0], path=WORK, retry=ONCE)
-    others = cluster.client().run_python("marks:echo", range(50), path=WORK)
+    job = start_map(cluster.client(), "marks:die", [0], path=WORK, retry=ONCE)
+    others = start_map(cluster.client(), "marks:echo", range(50), path=WORK)
 
-    assert "exit code 3" in next(job.results(outcomes=True)).error
+    assert "exit code 3" in next(job.results(details=True)).error
     assert [result.value for result in others.results()] == list(range(50))
 
 
 def test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks(cluster: Cluster, tmp_path: Path):
     client, file = cluster.client(), tmp_path / "marks"
 
-    job = client.run_python("marks:fork", [str(file)] * 30, path=WORK)
-    assert all(result.ok for result in job.results())
-    others = client.run_python("marks:echo", ["x" * 100] * 20_000, path=WORK)
+    job = start_map(client, "marks:fork", [str(file)] * 30, path=WORK)
+    assert all(result.ok for result in job.results(details=True))
+    others = start_map(client, "marks:echo", ["x" * 100] * 20_000, path=WORK)
     assert all(result.ok for result in others.results())
 
     parents = [line["index"] for line in marks.read(file) if line["event"] == "parent"]
@@ -178,9 +181,9 @@ def test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks(c
 
 
 def test_a_missing_function_is_not_retried(cluster: Cluster):
-    job = cluster.client().run_python("marks:nothing", [0], path=WORK)
+    job = start_map(cluster.client(), "marks:nothing", [0], path=WORK)
 
-    result = next(job.results(outcomes=True))
+    result = next(job.results(details=True))
 
     assert result.attempt == 1
     assert "nothing" in result.error
@@ -188,11 +191,11 @@ def test_a_missing_function_is_not_retried(cluster: Cluster):
 
 def test_a_task_that_times_out_fails(cluster: Cluster):
     client = cluster.client()
-    python = client.run_python("marks:slow", [600], path=WORK, timeout_s=0.3, retry=ONCE)
-    command = client.run_command(["sleep", "600"], timeout_s=0.3, retry=ONCE)
+    python = start_map(client, "marks:slow", [600], path=WORK, timeout_s=0.3, retry=ONCE)
+    command = client.command(["sleep", "600"], timeout_s=0.3, retry=ONCE)
 
-    assert python.wait(timeout_s=60).state == "failed"
-    assert command.wait(timeout_s=60).state == "failed"
+    assert python.wait(timeout=60).state == "failed"
+    assert command.wait(timeout=60).state == "failed"
     assert "timed out" in python.info().error
 
 
@@ -200,38 +203,38 @@ def test_a_task_that_times_out_fails(cluster: Cluster):
 def test_a_job_that_is_canceled_does_not_wait_for_its_tasks_to_finish(cluster: Cluster, kind: str):
     client = cluster.client()
     if kind == "python":
-        job = client.run_python("marks:slow", [600] * 10, path=WORK)
+        job = start_map(client, "marks:slow", [600] * 10, path=WORK)
     else:
-        job = client.run_command(["sh", "-c", "trap '' TERM; sleep 600"], count=10)
+        job = client.command(["sh", "-c", "trap '' TERM; sleep 600"], count=10)
     eventually(lambda: job.info().running == 2)
 
     job.cancel()
-    state = job.wait(timeout_s=60).state
+    state = job.wait(timeout=60).state
 
     assert state == "canceled"
-    assert client.spec(job.id).groups[0].grace_ms == 5_000, "the default"
+    assert spec_of(client.job(job.id)).groups[0].grace_ms == 5_000, "the default"
 
 
 def test_a_job_id_is_in_use_until_the_job_is_deleted(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     gate = tmp_path / "gate"
-    job = client.run_python("marks:gated", [str(gate)], path=WORK, id="taken")
+    job = start_map(client, "marks:gated", [str(gate)], path=WORK, id="taken")
 
     with pytest.raises(AlreadyExists):
-        client.run_command(["true"], id="taken")
+        client.command(["true"], id="taken")
     with pytest.raises(FailedPrecondition):
-        client.delete("taken")
+        client.job("taken").delete()
     gate.touch()
-    job.wait(timeout_s=60)
-    client.delete("taken")
+    job.wait(timeout=60)
+    client.job("taken").delete()
     with pytest.raises(NotFound):
-        client.get("taken")
-    assert client.run_command(["true"], id="taken").wait(timeout_s=60).state == "succeeded"
+        client.job("taken").info()
+    assert client.command(["true"], id="taken").wait(timeout=60).state == "succeeded"
 
 
 def test_every_master_answers_requests_for_the_leader(cluster: Cluster):
-    job = cluster.client().run_command(["true"])
-    job.wait(timeout_s=60)
+    job = cluster.client().command(["true"])
+    job.wait(timeout=60)
 
     for name in cluster.masters:
         listed = cluster.cli("--master-addrs", cluster.addresses[name], "job", "get", job.id, "--json", check=True)
@@ -276,8 +279,8 @@ def test_every_example_runs(cluster: Cluster, example: str):
 @pytest.mark.tier(2)
 def test_tasks_can_be_listed_from_an_index_and_show_their_items(cluster: Cluster):
     client = cluster.client()
-    job = client.run_command(["test", "{item}", "!=", "file-270"], items=[f"file-{i}" for i in range(300)])
-    job.wait(timeout_s=60)
+    job = client.command(["test", "{item}", "!=", "file-270"], items=[f"file-{i}" for i in range(300)])
+    job.wait(timeout=60)
 
     assert [(task.index, task.item) for task in job.tasks(start=270, limit=2)] == [
         (270, "file-270"),

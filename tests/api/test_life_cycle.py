@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.spec.model import RetryPolicy
@@ -13,7 +14,7 @@ ONCE = RetryPolicy(attempts=1)
 
 def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_path: Path):
     client, gate = cluster.client(), tmp_path / "gate"
-    job = client.run_python("marks:gated", [str(gate)] * 12, path=WORK, id="pausable")
+    job = start_map(client, "marks:gated", [str(gate)] * 12, path=WORK, id="pausable")
     eventually(lambda: [task.state for task in job.tasks()].count("running") == 2)
 
     assert "pausable is Paus" in cluster.cli("job", "pause", "pausable", check=True).stdout
@@ -21,19 +22,19 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
     gate.touch()
     eventually(lambda: job.info().state == "paused")
     paused = job.info()
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded", "other jobs continue"
+    assert client.command(["true"]).wait(timeout=60).state == "succeeded", "other jobs continue"
 
     assert job.info().succeeded == paused.succeeded < 12
     assert paused.waiting == (f"main: {12 - paused.succeeded} of 12 tasks wait: the job is paused",)
     shown = cluster.cli("job", "resume", "pausable", "--json", check=True)
     assert json.loads(shown.stdout)["state"] == "running"
-    assert job.wait(timeout_s=20).succeeded == 12
+    assert job.wait(timeout=20).succeeded == 12
 
 
 def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Path):
     script = f"echo {{index}} >> {tmp_path}/ran; [ {{index}} != 3 ] || [ -e {tmp_path}/fixed ]"
-    job = cluster.client().run_command(["sh", "-c", script], count=5, retry=ONCE)
-    assert job.wait(timeout_s=20).failed == 1
+    job = cluster.client().command(["sh", "-c", script], count=5, retry=ONCE)
+    assert job.wait(timeout=20).failed == 1
     (tmp_path / "fixed").touch()
 
     retried = cluster.cli("job", "retry", job.id, "--wait")
@@ -41,8 +42,8 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
     assert (retried.returncode, retried.stderr) == (0, "")
     assert "is succeeded: 5 of 5 tasks succeeded" in retried.stdout
     assert sorted((tmp_path / "ran").read_text().split()) == ["0", "1", "2", "3", "3", "4"]
-    assert [result.ok for result in job.results()] == [True] * 5
-    assert next(event.by for event in cluster.client().events(job.id) if event.kind == "retried") == "ada"
+    assert [result.ok for result in job.results(details=True)] == [True] * 5
+    assert next(event.by for event in cluster.client().job(job.id).history().events if event.kind == "retried") == "ada"
     again = cluster.cli("job", "retry", job.id)
     assert (again.returncode != 0, "no task to retry" in again.stderr) == (True, True)
 
@@ -50,34 +51,34 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
 def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cluster):
     client = cluster.client()
     slow = RetryPolicy(backoff_s=60)
-    paused = client.run_python("marks:slow", [0.2] * 5_000, path=WORK, id="paused")
+    paused = start_map(client, "marks:slow", [0.2] * 5_000, path=WORK, id="paused")
     paused.pause()
     eventually(lambda: paused.info().state == "paused")
-    backing_off = client.run_python("marks:fail", ["x"], path=WORK, retry=slow)
+    backing_off = start_map(client, "marks:fail", ["x"], path=WORK, retry=slow)
     eventually(lambda: "the next retry is due" in "".join(backing_off.info().waiting))
 
     for job in (paused, backing_off):
         assert job.cancel().state == "canceled"
-    client.delete("paused")
-    assert client.run_command(["true"], id="paused").wait(timeout_s=60).state == "succeeded"
+    client.job("paused").delete()
+    assert client.command(["true"], id="paused").wait(timeout=60).state == "succeeded"
 
 
 def test_final_errors_are_not_retried(cluster: Cluster):
     client = cluster.client()
-    command = client.run_command(["sh", "-c", "exit 3"], retry=RetryPolicy(5, 0.01, retry_on=(4,)))
+    command = client.command(["sh", "-c", "exit 3"], retry=RetryPolicy(5, 0.01, retry_on=(4,)))
     values = RetryPolicy(5, 0.01, retry_on=("KeyError",))
-    python = client.run_python("marks:fail", ["x"], path=WORK, retry=values)
-    other = client.run_command(["sh", "-c", "exit 4"], retry=RetryPolicy(3, 0.01, retry_on=(4,)))
+    python = start_map(client, "marks:fail", ["x"], path=WORK, retry=values)
+    other = client.command(["sh", "-c", "exit 4"], retry=RetryPolicy(3, 0.01, retry_on=(4,)))
 
-    assert [next(job.results(outcomes=True)).attempt for job in (command, python, other)] == [1, 1, 3]
+    assert [next(job.results(details=True)).attempt for job in (command, python, other)] == [1, 1, 3]
 
 
 def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(cluster: Cluster):
     client = cluster.client()
     script = "test {index} = 0 && exit 1; sleep 600"
-    job = client.run_command(["sh", "-c", script], count=100, retry=ONCE, max_failures=1)
+    job = client.command(["sh", "-c", script], count=100, retry=ONCE, max_failures=1)
 
-    info = job.wait(timeout_s=60)
+    info = job.wait(timeout=60)
 
     assert (info.state, info.failed, info.canceled) == ("failed", 1, 99)
     assert info.error == "1 task failed (max-failures = 1): exit code 1"
@@ -85,11 +86,11 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
 
 def test_a_job_has_a_budget_of_retries(cluster: Cluster):
     client = cluster.client()
-    job = client.run_python("marks:fail", ["x"] * 4, path=WORK, retry=RetryPolicy(100, 0.001), retries_max=3)
+    job = start_map(client, "marks:fail", ["x"] * 4, path=WORK, retry=RetryPolicy(100, 0.001), retries_max=3)
 
-    assert job.wait(timeout_s=60).failed == 4
-    assert sorted(result.attempt for result in job.results(outcomes=True))[-1] <= 4
-    assert sum(result.attempt for result in job.results(outcomes=True)) == 4 + 3
+    assert job.wait(timeout=60).failed == 4
+    assert sorted(result.attempt for result in job.results(details=True))[-1] <= 4
+    assert sum(result.attempt for result in job.results(details=True)) == 4 + 3
 
 
 def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
@@ -101,5 +102,5 @@ def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
     shown = cluster.cli("job", "get", "late", check=True).stdout
     assert "failed" in shown
     assert "timed out after 1500 ms (job-timeout)" in shown
-    queued = cluster.client().run_command(["true"], id="queued", queue_timeout_s=60)
+    queued = cluster.client().command(["true"], id="queued", queue_timeout_s=60)
     assert queued.wait(timeout_s=60).state == "succeeded"

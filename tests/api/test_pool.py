@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -104,7 +105,7 @@ def test_many_calls_are_few_groups_and_their_results_are_dropped(client: tiflow.
         assert [future.result(LONG_S) for future in [pool.submit(square, i) for i in range(2_000)]][-1] == 1_999**2
         assert sum(pool.map(square, range(500))) == sum(i * i for i in range(500))
         pool.submit(square, 1).result(LONG_S)
-        info = client.get(pool.id)
+        info = client.job(pool.id).info()
         groups = int(info.groups[-1].name[1:])
 
         assert info.type == "pool"
@@ -184,8 +185,8 @@ def test_a_worker_process_that_dies_fails_its_call_and_not_the_pool(client: tifl
             pool.submit(pooled.die).result(LONG_S)
         assert pool.submit(square, 3).result(LONG_S) == 9
         job = pool.id
-    assert client.get(job).state == "failed", "the job is kept, so that the failure can be examined"
-    client.delete(job)
+    assert client.job(job).info().state == "failed", "the job is kept, so that the failure can be examined"
+    client.job(job).delete()
 
 
 def test_a_call_that_times_out_fails(client: tiflow.Client, tmp_path: Path):
@@ -218,7 +219,7 @@ def test_an_initializer_that_fails_breaks_the_pool(client: tiflow.Client):
                 call.result(LONG_S)
         with pytest.raises(BrokenPool):
             pool.submit(square, 2)
-    assert client.wait(pool.id, timeout_s=LONG_S).state == "canceled"
+    assert client.job(pool.id).wait(timeout=LONG_S).state == "canceled"
 
 
 # Mapping.
@@ -238,7 +239,7 @@ def test_large_results_of_a_map_are_fetched_shortly_before_they_are_read(cluster
     with client.executor() as pool:
         results = pool.map(pooled.blob, range(1_000, 1_020))
         assert len(next(results)) == 1_000
-        eventually(lambda: client.get(pool.id).succeeded == 20)
+        eventually(lambda: client.job(pool.id).info().succeeded == 20)
         assert len(fetched) <= FETCH_AHEAD
 
         other = pool.map(pooled.blob, [1_000] * 3)
@@ -270,7 +271,7 @@ def test_map_cancels_its_remaining_calls_at_its_timeout(
     with pytest.raises(TimeoutError):
         list(results)
 
-    eventually(lambda: client.get(pool.id).canceled >= 5)
+    eventually(lambda: client.job(pool.id).info().canceled >= 5)
     gate()
     pool.shutdown()
     ran = [word for word in notes(file) if word.isdigit()]
@@ -285,7 +286,7 @@ def test_a_map_whose_results_are_closed_cancels_its_remaining_calls(client, pool
 
     results.close()
 
-    eventually(lambda: client.get(pool.id).canceled >= 16)
+    eventually(lambda: client.job(pool.id).info().canceled >= 16)
     gate()
     pool.shutdown()
     assert len([word for word in notes(file) if word.isdigit()]) <= 5
@@ -362,17 +363,17 @@ def test_a_pool_refuses_calls_after_its_shutdown(client: tiflow.Client):
         pool.map(square, [2])
     pool.shutdown()
     with pytest.raises(NotFound):
-        client.get(pool.id)
+        client.job(pool.id).info()
 
 
 def test_a_pool_that_was_never_used_leaves_no_job(client: tiflow.Client):
     with client.executor(id="unused") as pool:
-        assert client.get(pool.id).state == "waiting"
+        assert client.job(pool.id).info().state == "waiting"
         with pytest.raises(AlreadyExists):
             client.executor(id="unused")
 
     with pytest.raises(NotFound):
-        client.get("unused")
+        client.job("unused").info()
 
 
 def test_submitted_calls_finish_after_a_shutdown_that_does_not_wait(pool, hold, gate, tmp_path: Path):
@@ -410,7 +411,7 @@ def test_a_pool_without_references_ends(client: tiflow.Client):
 
     def gone() -> bool:
         try:
-            client.get(id)
+            client.job(id).info()
         except NotFound:
             return True
         return False
@@ -549,7 +550,7 @@ def test_one_interrupt_ends_a_script_and_its_calls(cluster, client, popen, tmp_p
 
     assert errors.rstrip().endswith("KeyboardInterrupt")
     assert script.returncode == -signal.SIGINT
-    assert client.wait(id, timeout_s=LONG_S).state == "canceled"
+    assert client.job(id).wait(timeout=LONG_S).state == "canceled"
     assert notes(tmp_path / "notes") == ["a", "a-stopped"]
 
 
@@ -562,11 +563,11 @@ def test_a_pool_whose_job_was_canceled_or_deleted_is_broken(client: tiflow.Clien
     waiting = pool.submit(pooled.hold, str(tmp_path / "notes"), "a", str(tmp_path / "never"))
     eventually(lambda: notes(tmp_path / "notes"))
 
-    client.cancel(pool.id)
+    client.job(pool.id).cancel()
     with pytest.raises(BrokenPool, match=f"the job of the pool, {pool.id}, is Cancel"):
         waiting.result(LONG_S)
     if end == "delete":
-        client.delete(pool.id)
+        client.job(pool.id).delete()
 
     with pytest.raises(BrokenPool):
         pool.submit(square, 2)
@@ -698,11 +699,11 @@ def test_a_pool_can_be_used_in_a_notebook(cluster: Cluster, tmp_path: Path):
 
 
 def test_worker_processes_have_the_main_module_of_a_script(cluster: Cluster, tmp_path: Path):
-    jobs = len(cluster.client().list())
+    jobs = len(cluster.client().jobs())
 
     assert run_python(cluster, str(REPOSITORY / "tests/support/work/script.py"), str(tmp_path / "file")) == "right\n"
 
-    assert len(cluster.client().list()) == jobs + 3, "no executor has run the script, which would submit more jobs"
+    assert len(cluster.client().jobs()) == jobs + 3, "no executor has run the script, which would submit more jobs"
 
 
 def test_an_interpreter_waits_for_its_calls_before_it_exits(cluster: Cluster):
@@ -747,13 +748,13 @@ def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Clien
 
     frame = [0]
     for function in (sum, lambda item: item[0] * len(frame)):  # the second one brings the frame, too
-        assert list(pool.map(function, frames())) == list(client.map(function, frames())) == [0, 1, 2]
+        assert list(pool.map(function, frames())) == list(start_map(client, function, frames()).results()) == [0, 1, 2]
 
 
 def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):
     learners = [pooled.Learner(), pooled.Learner()]
 
-    assert list(client.map(learners.index, learners)) == [0, 1]
+    assert list(start_map(client, learners.index, learners).results()) == [0, 1]
 
 
 def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, monkeypatch):

@@ -27,8 +27,8 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     file.write_text('argv = ["sleep", "600"]\ncount = 20\nproject = "team"\n')
     cluster.cli("job", "submit", str(file), "--id", "first", check=True)
     client = cluster.client()
-    eventually(lambda: client.get("team:first").running)
-    assert client.get("team:first").running == 1, "there are two slots, and the quota is one"
+    eventually(lambda: client.job("team:first").info().running)
+    assert client.job("team:first").info().running == 1, "there are two slots, and the quota is one"
     assert (
         "project team has reached its quota of 1 slots" in cluster.cli("job", "get", "team:first", check=True).stdout
     )
@@ -39,8 +39,8 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     file.write_text(unknown)
     assert cluster.cli("job", "submit", str(file)).returncode == 3
     assert cluster.cli("project", "delete", "team").returncode == 5
-    client.cancel("team:first")
-    eventually(lambda: client.get("team:first").ended)
+    client.job("team:first").cancel()
+    eventually(lambda: client.job("team:first").info().ended)
     cluster.cli("project", "delete", "team", check=True)
     assert "team" not in [one.name for one in client.projects.list()]
 
@@ -50,12 +50,12 @@ def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Clu
     client = cluster.client()
     items = items_encode([0.002] * 100_000)
     work = GroupSpec("main", Python("marks:slow", (WORK,)), 100_000, items, retry=RetryPolicy(1))
-    many = client.submit(JobSpec("many", (work,)))
+    many = client.start(JobSpec("many", (work,)))
     eventually(lambda: many.info().succeeded > 500, within_s=30)
 
-    one = client.submit(JobSpec("one", (GroupSpec("main", Command(("true",))),)))
+    one = client.start(JobSpec("one", (GroupSpec("main", Command(("true",))),)))
 
-    assert one.wait(timeout_s=60).state == "succeeded"
+    assert one.wait(timeout=60).state == "succeeded"
     assert not many.info().ended
     many.cancel()
     eventually(lambda: many.info().ended, within_s=30)

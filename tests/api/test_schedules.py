@@ -42,7 +42,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     cluster.cli("schedule", "delete", "nightly", check=True)
     gone = cluster.cli("schedule", "get", "nightly")
     assert (gone.returncode, "schedule tenant:nightly not found" in gone.stderr) == (3, True)
-    assert cluster.client().get(run).state == "succeeded", "its jobs are kept"
+    assert cluster.client().job(run).info().state == "succeeded", "its jobs are kept"
 
 
 def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp_path: Path):
@@ -63,8 +63,8 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     client.schedules.delete("inbox")
 
     for id in (triggered.id, fired[-1]):
-        client.wait(id, timeout_s=20)
-        assert b"".join(chunk.data for chunk in client.logs(id)).decode() == f"{tuesday}\n"
+        client.job(id).wait(timeout=20)
+        assert b"".join(chunk.data for chunk in client.job(id).logs()).decode() == f"{tuesday}\n"
     group = GroupSpec("g", Command(("true",)), 0, items_file=str(tmp_path / "none"))
     client.schedules.create("lost", JobSpec("", (group,)), "0 0 1 1 *")
     with pytest.raises(FailedPrecondition, match=r"its items cannot be read: items-file = .*none: cannot be read"):
@@ -95,8 +95,8 @@ def test_schedules_in_the_python_client(cluster: Cluster):
     with pytest.raises(AlreadyExists):
         schedules.create("sdk", TRUE, "* * * * *")
     handle = schedules.trigger("sdk")
-    assert handle.wait(timeout_s=20).state == "succeeded"
-    assert next(client.events(handle.id)).by == "schedule tenant:sdk, by ada"
+    assert handle.wait(timeout=20).state == "succeeded"
+    assert next(client.job(handle.id).history().events).by == "schedule tenant:sdk, by ada"
     assert [one.name for one in schedules.list()].count("sdk") == 1
     resumed = schedules.resume("sdk")
     assert resumed.next_at_ms is not None

@@ -8,6 +8,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.support.calls import spec_of
+from tests.support.calls import start_map
+from typing import Any
 import pytest
 from msgspec.structs import replace
 
@@ -30,8 +33,8 @@ def write(files: Mapping[str, str]) -> None:
         Path(name).chmod(0o755 if name.endswith(".sh") else 0o644)
 
 
-def outputs(client: tiflow.Client, job: tiflow.JobHandle) -> dict[tuple[int, str], bytes]:
-    return {(file.index, file.name): b"".join(client.read_file(file)) for file in client.files(job.id)}
+def outputs(client: tiflow.Client, job: tiflow.Job[Any]) -> dict[tuple[int, str], bytes]:
+    return {(file.index, file.name): b"".join(file.read()) for file in client.job(job.id).files()}
 
 
 VANDAL = """
@@ -59,11 +62,11 @@ def test_each_python_task_finds_the_project_as_it_was_sent(cluster: Cluster, pro
     os.mkdir("empty")
     client = cluster.client()
 
-    job = client.run_python("vandal:run", range(24), working_dir=".", outputs=["**/*.txt"])
+    job = start_map(client, "vandal:run", range(24), working_dir=".", outputs=["**/*.txt"])
     shutil.rmtree(project)
 
     sent = [{"data/a.txt": "a", "data/b.txt": "b"}, True, True, "src/vandal/__init__.py"]
-    assert [result.value for result in job.results()] == [sent] * 24
+    assert list(job.results()) == [sent] * 24
     changed = {(index, "data/a.txt"): b"b" if index % 6 else b"A" for index in range(24) if index % 6 in (0, 2)}
     assert outputs(client, job) == {(index, "results/out.txt"): b"%d" % index for index in range(24)} | changed
 
@@ -99,18 +102,18 @@ def test_each_task_gives_the_result_of_the_first_task_of_a_process(cluster: Clus
     write({"m.py": f"{HELPERS}{at_import}\ndef f(i): {body}", "lib.py": "import os; os.mkdir('out')"})
     write({"data": "1", "sub/data": "0"})
 
-    job = cluster.client().run_python("m:f", range(10), working_dir=".", retries_max=0)
+    job = start_map(cluster.client(), "m:f", range(10), working_dir=".", retries_max=0)
 
-    assert [result.value for result in job.results()] == list(range(10))
+    assert list(job.results()) == list(range(10))
 
 
 def test_tasks_that_only_add_files_share_a_process(cluster: Cluster, project: Path):
     write({"m.py": f"{HELPERS}os.mkdir('out')\ndef f(i): import colorsys; put('out/x', get(i)); return os.getpid()"})
     write({".gitignore": "a", "a": "", "b": ""})
 
-    job = cluster.client().run_python("m:f", ["a", "b"] * 20, working_dir=".", inputs=["{item}"], outputs=["out"])
+    job = start_map(cluster.client(), "m:f", ["a", "b"] * 20, working_dir=".", inputs=["{item}"], outputs=["out"])
 
-    assert len({result.value for result in job.results()}) < 20
+    assert len(set(job.results())) < 20
 
 
 def test_an_edit_that_keeps_size_and_time_is_an_output(cluster: Cluster, project: Path):
@@ -119,8 +122,8 @@ def test_an_edit_that_keeps_size_and_time_is_an_output(cluster: Cluster, project
     client, options = cluster.client(), {"inputs": ["m.py", "b", "{item}"], "outputs": ["a", "b"]}
 
     for job in (
-        client.run_command(argv, items=["a"], **options),
-        client.run_python("m:f", ["a"], working_dir=".", **options),
+        client.command(argv, items=["a"], **options),
+        start_map(client, "m:f", ["a"], working_dir=".", **options),
     ):
         job.wait()
         assert outputs(client, job) == {(0, "a"): b"new"}
@@ -131,9 +134,9 @@ def test_inputs_behind_a_link_leave_the_link_as_it_is(cluster: Cluster, project:
     os.symlink("real", "link")
     os.symlink("loop", "loop")
 
-    job = cluster.client().run_command(["ls", "link/"], working_dir=".", inputs=["link/a"], result="stdout")
+    job = cluster.client().command(["ls", "link/"], working_dir=".", inputs=["link/a"], result="stdout")
 
-    assert next(job.results()).value == "a\nb\n"
+    assert next(job.results()) == "a\nb\n"
 
 
 NESTING = """
@@ -148,7 +151,7 @@ def outer(addresses):
     with open("made", "w") as file:
         file.write("by the task")
     with tiflow.connect(addresses) as client, client.executor() as pool:
-        values = [pool.submit(inner, 0).result(), next(client.run_python("nesting:inner", [0]).results()).value]
+        values = [pool.submit(inner, 0).result(), next(tiflow.task("nesting:inner").start_map([0]).results())]
     return [list(one) for one in values], [one.kind for one in list_files(os.getcwd()) if one.name == "large"]
 """
 
@@ -157,10 +160,10 @@ def test_the_jobs_of_a_task_get_its_copy(cluster: Cluster, project: Path, monkey
     monkeypatch.setattr(packs, "COPIED_BYTES_MAX", 1_000_000)
     write({"nesting.py": NESTING, "large": "x" * 2_000_000})
 
-    job = cluster.client().run_python("nesting:outer", [cluster.master_addrs], working_dir=".", retries_max=0)
+    job = start_map(cluster.client(), "nesting:outer", [cluster.master_addrs], working_dir=".", retries_max=0)
     shutil.rmtree(project)
 
-    assert list(next(job.results()).value) == [[[2_000_000, "by the task"]] * 2, [packs.FILE]]
+    assert list(next(job.results())) == [[[2_000_000, "by the task"]] * 2, [packs.FILE]]
 
 
 def test_a_job_file_sends_its_script_and_the_file_of_each_task(cluster: Cluster, project: Path):
@@ -171,10 +174,10 @@ def test_a_job_file_sends_its_script_and_the_file_of_each_task(cluster: Cluster,
     write({"jobs/job.toml": "\n".join(f"{key} = {json.dumps(value)}" for key, value in keys.items())})
     client = cluster.client()
 
-    job = client.submit(tiflow.load_job("jobs/job.toml"))
+    job = client.start(tiflow.load_job("jobs/job.toml"))
     shutil.rmtree(project)
 
-    assert [one.value for one in job.results()] == ["hello-0-one data/1.csv\n", "hello-1-two data/[2].csv\n"]
+    assert list(job.results()) == ["hello-0-one data/1.csv\n", "hello-1-two data/[2].csv\n"]
     assert outputs(client, job) == {(0, "out.csv"): b"one", (1, "out.csv"): b"two"}
     assert f"files.working_dir: {project}" in " ".join(cluster.cli("job", "get", job.id, "--spec").stdout.split())
 
@@ -186,7 +189,7 @@ def test_python_tasks_see_only_their_own_inputs(cluster: Cluster, project: Path)
     def read(name: object) -> list[str]:
         return [Path("data", one).read_text() for one in os.listdir("data")]
 
-    values = cluster.client().map(read, [Path(names[0]), *names[1:]], inputs=["{item}"])
+    values = start_map(cluster.client(), read, [Path(names[0]), *names[1:]], inputs=["{item}"]).results()
     shutil.rmtree(project)
 
     assert list(values) == [[name] for name in names]
@@ -197,10 +200,10 @@ def test_a_task_cannot_change_a_large_file_for_others(cluster: Cluster, project:
     write({"large": "x" * 2_000_000})
     argv = ["sh", "-c", "wc -c; wc -c < large; (echo > large) 2> /dev/null; true"]
 
-    job = cluster.client().run_command(argv, count=4, inputs=["large"], stdin=Path("large"), result="stdout")
+    job = cluster.client().command(argv, count=4, inputs=["large"], stdin=Path("large"), result="stdout")
     shutil.rmtree(project)
 
-    assert [result.value for result in job.results()] == ["2000000\n2000000\n"] * 4
+    assert list(job.results()) == ["2000000\n2000000\n"] * 4
 
 
 def test_a_pool_keeps_the_code_of_its_start(cluster: Cluster, project: Path, monkeypatch):
@@ -222,19 +225,19 @@ def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project:
 
     client.schedules.create("sent", tiflow.load_job("job.toml"), cron="0 0 1 1 *")
     write({"run.sh": "echo 2"})
-    assert next(client.schedules.trigger("sent").results()).value == "1\n"
+    assert next(client.schedules.trigger("sent").results()) == "1\n"
     client.schedules.update("sent", spec=tiflow.load_job("job.toml"))
     shutil.rmtree(project)
-    assert next(client.schedules.trigger("sent").results()).value == "2\n"
+    assert next(client.schedules.trigger("sent").results()) == "2\n"
 
 
 def test_a_description_without_its_files_is_refused(cluster: Cluster, project: Path):
     client = cluster.client()
-    job = client.run_command(["cat"], stdin="text", result="stdout")
+    job = client.command(["cat"], stdin="text", result="stdout")
 
-    with pytest.raises(tiflow.InvalidArgument, match="have not been sent"):
-        client.submit(replace(client.spec(job.id), id=""))
-    assert next(client.clone(job.id).results()).value == "text"
+    with pytest.raises(tiflow.errors.InvalidArgument, match="have not been sent"):
+        client.start(replace(spec_of(client.job(job.id)), id=""))
+    assert next(client.start(from_job=job.id).results()) == "text"
 
 
 PIPELINE = """
@@ -269,8 +272,8 @@ def join(_): return {str(path): path.read_text() for path in Path().glob("*/[0-9
 def test_groups_get_the_outputs_of_the_successful_tasks_of_earlier_ones(cluster: Cluster, project: Path):
     write({"job.toml": PIPELINE, "joining.py": JOINING})
 
-    job = cluster.client().submit(tiflow.load_job("job.toml"))
+    job = cluster.client().start(tiflow.load_job("job.toml"))
 
-    (joined,) = (one for one in job.results(outcomes=True) if one.group == "join")
+    (joined,) = (one for one in job.results(details=True) if one.group == "join")
     texts = {f"upper/{index}/text": text for index, text in enumerate(["A\n", "B\n", "", "D\n"])}
     assert joined.value == texts | {f"extract/{index}/empty": "" for index in (0, 1, 3)}

@@ -3,6 +3,7 @@
 import gc
 import operator
 
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -29,10 +30,10 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
     addresses = [status[name].address for name in sorted(status, key=leader.__eq__)]
     with tiflow.connect(addresses) as client:
         for number in range(50):
-            assert [one.value for one in client.run_python("operator:neg", [number]).results()] == [-number]
+            assert list(start_map(client, "operator:neg", [number]).results()) == [-number]
 
         assert cluster.status()[leader].last_index - status[leader].last_index < 50 * 2.5
-        eventually(lambda: client.raft_status(all=False)[0].role == "leader")
+        eventually(lambda: client.admin.raft_status(all=False)[0].role == "leader")
 
 
 def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
@@ -40,7 +41,7 @@ def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
         gc.collect()
         return sum(type(one).__name__ == "_CallState" for one in gc.get_objects())
 
-    job, before = cluster.client().run_python("operator:neg", [1]), calls()
+    job, before = start_map(cluster.client(), "operator:neg", [1]), calls()
     for _ in range(30):
         next(job.results())
 
@@ -60,4 +61,4 @@ def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch:
     generated = iter(["same", "same", "other"])
     monkeypatch.setattr(ids, "new_id", lambda *_: next(generated))
 
-    assert [cluster.client().run_command(["true"]).id for _ in range(2)] == ["same", "other"]
+    assert [cluster.client().command(["true"]).id for _ in range(2)] == ["same", "other"]

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import joblib
+from tests.support.calls import spec_of
 import pytest
 
 import tiflow
@@ -37,9 +38,9 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     assert inspect.iscoroutinefunction(fail)
     with pytest.raises(ConnectionError):
         asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
-    with pytest.raises(tiflow.FailedPrecondition, match=r"Only tiflow\.connect"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"Only tiflow\.connect"):
         add.submit(1)
-    with pytest.raises(tiflow.InvalidArgument, match="local = 'no'"):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="local = 'no'"):
         tiflow.connect(local="no")
 
 
@@ -55,7 +56,7 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     ],
 )
 def test_a_wrong_option_is_reported_where_it_is_written(options: dict, message: str):
-    with pytest.raises((TypeError, tiflow.InvalidArgument), match=message):
+    with pytest.raises((TypeError, tiflow.errors.InvalidArgument), match=message):
         add.options(**options)
 
 
@@ -64,7 +65,7 @@ def test_futures_and_handles_pass_between_functions_with_different_options(conne
     last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
 
     assert last.result(LONG_S) == 224
-    specs = [connected.spec(future.job.id) for future in (firsts[0], last)]
+    specs = [spec_of(connected.job(future.job.id)) for future in (firsts[0], last)]
     assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
     assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
     with pytest.raises(ValueError, match="shorter"):
@@ -217,10 +218,10 @@ def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Client, mo
     monkeypatch.setattr(pools, "POOLS_MAX", 1)
     futures = [add.options(priority=number).submit(number) for number in range(3)]
     assert tiflow.gather(futures, LONG_S) == [0, 1, 2]
-    eventually(lambda: sum(not job.ended for job in connected.list()) == 1)
+    eventually(lambda: sum(not job.ended for job in connected.jobs()) == 1)
 
     slow = sleep.submit(600)
-    connected.cancel(slow.job.id)
+    connected.job(slow.job.id).cancel()
     assert isinstance(slow.exception(LONG_S), tiflow.BrokenPool | tiflow.TaskFailed)
     eventually(lambda: slow.job._over)
     assert sleep.submit(0).result(LONG_S) is None

@@ -153,5 +153,5 @@ def prepared(cluster: Cluster) -> Iterator[tuple[Line, list[str]]]:
         if "{token}" in text:
             text = text.format(token=next(one.id for one in client.tokens.list() if one.name == "ada"))
         if text.startswith("job ask"):
-            eventually(lambda: client.ask("long", "workers").status == 200, retry=(TiflowError,))
+            eventually(lambda: client.job("long").ask("workers").status == 200, retry=(TiflowError,))
         yield line, text.split()

@@ -26,7 +26,7 @@ class FakeJob:
         self._server = SourceServer(("127.0.0.1", 0)).__enter__()
         try:
             config = {"source-url": self._server.url, **self.config}
-            self.handle = self.cluster.client().run_job("fake", config)
+            self.handle = self.cluster.client().start({"type": "fake", "config": config})
         except BaseException:
             self._server.__exit__(None, None, None)
             raise

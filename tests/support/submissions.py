@@ -24,7 +24,7 @@ class Submissions(threading.Thread):
                 return
             self._stopping.wait(0.02)
             try:
-                self.acknowledged.append(self._client.run_command(["true"], id=f"job-{number}").id)
+                self.acknowledged.append(self._client.command(["true"], id=f"job-{number}").id)
             except TiflowError:
                 continue
 
@@ -43,4 +43,4 @@ def assert_no_job_was_lost(cluster: Cluster, submissions: Submissions) -> None:
     cluster.wait_leader()
     client = cluster.client()
     for id in submissions.acknowledged:
-        client.get(id)  # raises NotFound
+        client.job(id).info()  # raises NotFound

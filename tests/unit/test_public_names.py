@@ -22,7 +22,7 @@ def test_all_contains_exactly_the_names_that_can_be_imported():
 def test_a_task_can_use_tiflow_without_loading_the_client():
     code = """
 import sys, tiflow
-tiflow.RetryPolicy(backoff_s=1.5), tiflow.PlacementPolicy(), tiflow.Limits(), tiflow.TaskStopped
+tiflow.RetryPolicy(backoff_s=1.5), tiflow.PlacementPolicy(), tiflow.Limits(), tiflow.errors.TaskStopped
 tiflow.task(retries=1, timeout="1s")(abs)(1)
 sys.exit("grpc" in sys.modules)
 """

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from tiflow import Unavailable
+from tiflow.errors import Unavailable
 from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
 
 BODY = bytes(range(256)) * 32_768  # 8 MiB, the largest body

@@ -11,6 +11,7 @@ import threading
 from dataclasses import dataclass
 from typing import Any, NewType
 
+from tests.support.calls import start_map
 import tiflow
 
 SCALE = 10
@@ -87,7 +88,7 @@ def everyday(user: UserId) -> Any:
 
 def nested(item: int) -> str:
     """Use the client of the script in a call."""
-    return client.run_command(["true"], count=item).wait(timeout_s=60).state
+    return client.command(["true"], count=item).wait(timeout=60).state
 
 
 connection = None
@@ -158,7 +159,7 @@ with client.executor() as pool:
         "the global large of the script has 5000009 bytes",
         "the global running of the script cannot be pickled",
     ]
-results = [result.value for result in client.run_python(Point.scaled, [Point(1), Point(2)]).results()]
+results = list(start_map(client, Point.scaled, [Point(1), Point(2)]).results())
 assert results == [100, 200], results
-assert [result.value for result in client.run_python(Point, [5]).results()] == [Point(5)]
+assert list(start_map(client, Point, [5]).results()) == [Point(5)]
 print("right")

@@ -34,6 +34,9 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
+from typing import Any
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
 from tests.support.hanging import HangingShare
@@ -42,7 +45,7 @@ from tests.support.network import OUTSIDE, Network, can_lose, enter_own_network
 from tests.support.volumes import MIB, PowerCut
 from tests.support.work import marks
 from tests.system.chaos.history import Histories
-from tiflow.client.handle import JobHandle
+from tiflow.client.job import Job
 from tiflow.errors import TiflowError
 
 WORK = [str(Path(marks.__file__).parent)]
@@ -82,11 +85,11 @@ class Load(threading.Thread):
             try:
                 if number % 3:
                     count = self._random.randrange(1, 400)
-                    self.quick[self._client.run_python("marks:echo", range(count), path=WORK).id] = count
+                    self.quick[start_map(self._client, "marks:echo", range(count), path=WORK).id] = count
                 else:
                     file = self._directory / f"marks-{number}"
                     item = [str(file), self._random.uniform(0.1, 3.0)]
-                    self.holding[self._client.run_python("marks:hold", [item], path=WORK).id] = file
+                    self.holding[start_map(self._client, "marks:hold", [item], path=WORK).id] = file
             except TiflowError as error:
                 self.unanswered += 1
                 console.print(f"          [dim]a submission was not answered: {error}[/dim]")
@@ -111,7 +114,7 @@ class Nemesis:
         self._random = random.Random(seed)
         self._client = cluster.client(timeout=60.0)
         self._share: HangingShare | None = None
-        self.harmful: list[JobHandle] = []
+        self.harmful: list[Job[Any]] = []
         self.injected: Counter[str] = Counter()
         self._faults: list[Callable[[], str]] = [
             self._kill,
@@ -278,22 +281,22 @@ class Nemesis:
         return "a task stops and kills the process that started it"
 
     def _harm(self, script: str) -> None:
-        self.harmful.append(self._client.run_command(["sh", "-c", script], timeout_s=2.0))
+        self.harmful.append(self._client.command(["sh", "-c", script], timeout_s=2.0))
 
 
-def find_problems(cluster: Cluster, load: Load, harmful: list[JobHandle]) -> list[str]:
+def find_problems(cluster: Cluster, load: Load, harmful: list[Job[Any]]) -> list[str]:
     problems: list[str] = []
     client = cluster.client(timeout=60.0)
     for job in harmful:
-        client.wait(job.id, timeout_s=SETTLE_S)
+        client.job(job.id).wait(timeout=SETTLE_S)
     for id in (*load.quick, *load.holding):
-        state = client.wait(id, timeout_s=SETTLE_S).state
+        state = client.job(id).wait(timeout=SETTLE_S).state
         if state != "succeeded":
             problems.append(f"job {id} is {state}")
     for id, count in load.quick.items():
-        if [result.value for result in client.results(id)] != list(range(count)):
+        if list(client.job(id).results()) != list(range(count)):
             problems.append(f"job {id}: wrong results")
-        finishes = Counter(i for ended in client.history(id) for i in range(ended.start, ended.stop))
+        finishes = Counter(i for ended in job_module.task_ends(client.job(id)) for i in range(ended.start, ended.stop))
         if finishes != Counter(range(count)):
             problems.append(f"job {id}: finishes per task: {dict(finishes)}")
     for id, file in load.holding.items():

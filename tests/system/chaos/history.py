@@ -101,7 +101,7 @@ def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
 def _submit(client: tiflow.Client, key: str, name: str) -> str:
     group = GroupSpec(name=name, work=Command(("true",)), selectors=NOWHERE)
     try:
-        client.submit(JobSpec(id=key, groups=(group,)))
+        client.start(JobSpec(id=key, groups=(group,)))
     except AlreadyExists:
         return "exists"
     return "done"
@@ -117,7 +117,7 @@ def _change(change: Callable[[str], Any], key: str) -> str:
 
 def _read(client: tiflow.Client, key: str) -> Any:
     try:
-        job = client.get(key)
+        job = client.job(key).info()
     except NotFound:
         return MISSING
     return job.groups[0].name, job.state

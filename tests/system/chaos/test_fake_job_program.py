@@ -22,7 +22,7 @@ def test_all_counts_are_exact_although_a_leader_and_an_executor_die(new_cluster:
         stderr=subprocess.PIPE,
         text=True,
     )
-    eventually(lambda: len(cluster.client().list(state="running")) == 2, within_s=20)
+    eventually(lambda: len(cluster.client().jobs(state="running")) == 2, within_s=20)
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.wait_leader(other_than=leader)
@@ -33,4 +33,4 @@ def test_all_counts_are_exact_although_a_leader_and_an_executor_die(new_cluster:
 
     assert (running.returncode, err) == (0, "")
     assert "\nall exact: " in out
-    assert not cluster.client().list(), "jobs with exact counts are deleted"
+    assert not cluster.client().jobs(), "jobs with exact counts are deleted"

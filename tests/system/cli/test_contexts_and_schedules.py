@@ -32,18 +32,18 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
     spec = tiflow.load_job(str(cluster.directory / "job.toml"))
 
     with tiflow.connect(context="prod") as client, client.executor() as pool:
-        assert client.whoami().name == "ada"
-        assert pool.submit(lambda: client.whoami().name).result(60) == f"job/research:{pool.id}"
+        assert client.admin.whoami().name == "ada"
+        assert pool.submit(lambda: client.admin.whoami().name).result(60) == f"job/research:{pool.id}"
         client.schedules.create("own", spec, "@yearly")
-        ids = pool.id, client.submit(spec).id, client.schedules.trigger("own").id
-        assert {client.get(id).project for id in ids} == {"research"}
-        assert client.get(client.run_command(["true"], project="default").id).project == "default"
+        ids = pool.id, client.start(spec).id, client.schedules.trigger("own").id
+        assert {client.job(id).info().project for id in ids} == {"research"}
+        assert client.job(client.command(["true"], project="default").id).info().project == "default"
 
     def project(line: str) -> str:
         assert main(f"--context prod {line} -q".split()) == 0
         name = capfd.readouterr().out.strip()
         with tiflow.connect(context="prod") as client:
-            return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
+            return client.job(client.schedules.trigger(name).id if "schedule" in line else name).info().project
 
     monkeypatch.chdir(cluster.directory)
     for line in ("job submit job.toml", "job run job.toml", "schedule create {} --cron @yearly --file job.toml"):
@@ -60,7 +60,7 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
     assert len(run(f"{create} --dry-run")["times_ms"]) == 5
     run(create)
     first = client.schedules.trigger("research:s")
-    first.wait(timeout_s=60)
+    first.wait(timeout=60)
 
     assert run("update research:s --overlap skip --dry-run")["overlap"] == "skip"
     changed = run("update research:s --timezone Asia/Tokyo")
@@ -73,7 +73,7 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
     (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
     run("update research:s --file new.toml")
     second = client.schedules.trigger("research:s")
-    assert second.wait(timeout_s=60).project == "research"
+    assert second.wait(timeout=60).project == "research"
     assert [(one["id"], one["state"]) for one in run("runs research:s")] == [
         (second.id, "failed"),
         (first.id, "succeeded"),
@@ -102,7 +102,7 @@ def test_a_join_token_ends_with_the_certificates_of_its_executor(cluster: Cluste
     for name in ("fleet-1", "fleet-2"):
         client.tokens.create(name, "join", ttl_s=900)
 
-    client.revoke_certificates("fleet-1")
+    client.admin.revoke_certificates("fleet-1")
 
     states = {one.name: one.state for one in client.tokens.list() if one.role == "join"}
     assert states == {"fleet-1": "revoked", "fleet-2": "valid"}

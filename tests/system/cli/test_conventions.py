@@ -21,7 +21,7 @@ def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1) as one:
         for id in ("a", "b", "c"):
             retry = tiflow.RetryPolicy(attempts=2, backoff_s=0.01)
-            one.client().run_command(["sh", "-c", SCRIPT], id=id, count=2, retry=retry).wait()
+            one.client().command(["sh", "-c", SCRIPT], id=id, count=2, retry=retry).wait()
         yield one
 
 
@@ -39,17 +39,17 @@ def test_an_earlier_attempt_is_not_shown_as_the_latest(cluster: Cluster):
 def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=2)
     client, retry = cluster.client(), tiflow.RetryPolicy(attempts=1)
-    client.drain("e2")
-    client.run_command(["sh", "-c", "echo text; exit 3"], id="j", retry=retry).wait()
-    client.drain("e1")
-    client.undrain("e2")
-    client.retry("j")
-    client.wait("j")
+    client.admin.drain("e2")
+    client.command(["sh", "-c", "echo text; exit 3"], id="j", retry=retry).wait()
+    client.admin.drain("e1")
+    client.admin.undrain("e2")
+    client.job("j").retry()
+    client.job("j").wait()
     cluster.kill("e2")
-    eventually(lambda: client.executors(state="gone"))
+    eventually(lambda: client.admin.executors(state="gone"))
 
     with pytest.raises(tiflow.NotFound, match="e2, which is gone; that was attempt 2"):
-        list(client.logs("j"))
+        list(client.job("j").logs())
 
 
 def test_top_and_the_list_show_the_same_progress(cluster: Cluster):

@@ -7,6 +7,7 @@ from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
 
+from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -62,7 +63,7 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
     assert job("logs j --tail 1")[0] == "[main/1] bad1 2\n[main/3] bad2 2\n"
     assert job("logs j --task 1 --previous") == ("first\nbad1 1", "no bad1\n")
     assert job("logs j --all --stdout --tail 1") == ("[main/0] good 1\n[main/1] bad1 2\n[main/3] bad2 2\n", "")
-    (attempt,) = cluster.client().attempts("j").attempts
+    (attempt,) = cluster.client().job("j").history(0, attempts=True).attempts
     written = datetime.fromisoformat(job("logs j --task 0 --timestamps")[0].split()[0])
     assert attempt.placed_at_ms - 2_000 < written.timestamp() * 1_000 < attempt.ended_at_ms + 2_000
 
@@ -90,15 +91,15 @@ def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, mo
 
     said: list[str] = []
     monkeypatch.setattr(results, "FIRST_EXPLANATION_S", 0)
-    monkeypatch.setattr(results, "echo", lambda text, err: (said.append(text), cluster.client().cancel("gpu")))
+    monkeypatch.setattr(results, "echo", lambda text, err: (said.append(text), cluster.client().job("gpu").cancel()))
     job("results gpu", 1)
     assert reason in said[0]
 
 
 def test_a_job_master_answers_and_its_checkpoints_are_listed(job: Job, cluster: Cluster):
     client = cluster.client()
-    fake = client.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000}, id="fake")
-    eventually(lambda: list(client.checkpoints("fake").list()))
+    fake = client.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}}, id="fake")
+    eventually(lambda: list(job_module.checkpoints(client.job("fake")).list()))
 
     assert "worker-0" in job("ask fake workers")[0]
     assert "status 404" in job("ask fake /nothing?a=b", 1)[1]

@@ -40,20 +40,20 @@ def cluster() -> Iterator[Cluster]:
         submit(client, "old-red", project="red", labels={"team": "a"}).cancel()
         submit(client, "new-red", project="red", labels={"team": "b"}).pause()
         submit(client, "old-label", labels={"project": "red", "team": "a"}).cancel()
-        client.run_job("fake", {}, id=RUN).cancel()
+        client.start({"type": "fake", "config": {}}, id=RUN).cancel()
         submit(client, "new-label", labels={"team": "a"})
-        eventually(lambda: client.cluster_status().archived == 3, 30)
+        eventually(lambda: client.admin.cluster_status().archived == 3, 30)
         yield cluster
 
 
-def submit(client: tiflow.Client, id: str, **options: Any) -> tiflow.JobHandle:
-    return client.run_command(["true"], id=id, **options)
+def submit(client: tiflow.Client, id: str, **options: Any) -> tiflow.Job[Any]:
+    return client.command(["true"], id=id, **options)
 
 
 def test_filters_find_active_and_archived_jobs(cluster: Cluster):
     client = cluster.client()
-    at_ms, before_uid = client.get("old-label").submitted_at_ms, client.get("new-label").uid + 1
-    everything = client.list(before_uid=before_uid)
+    at_ms, before_uid = client.job("old-label").info().submitted_at_ms, client.job("new-label").info().uid + 1
+    everything = client.jobs(before_uid=before_uid)
     cases: list[tuple[dict[str, Any], list[str]]] = [
         ({"project": "red"}, ["red:new-red", "red:old-red"]),
         ({"labels": {"team": "a"}}, ["new-label", "old-label", "red:old-red"]),
@@ -69,24 +69,24 @@ def test_filters_find_active_and_archived_jobs(cluster: Cluster):
         ({"submitted_before_ms": at_ms}, [job.id for job in everything if job.submitted_at_ms < at_ms]),
     ]
     for filters, ids in cases:
-        assert [job.id for job in client.list(before_uid=before_uid, **filters)] == ids, filters
-        paged = list(page := client.list(limit=1, before_uid=before_uid, **filters))
+        assert [job.id for job in client.jobs(before_uid=before_uid, **filters)] == ids, filters
+        paged = list(page := client.jobs(limit=1, before_uid=before_uid, **filters))
         while page.next:
-            paged += (page := client.list(limit=1, before_uid=page.next, **filters))
+            paged += (page := client.jobs(limit=1, before_uid=page.next, **filters))
         assert [job.id for job in paged] == ids, filters
 
 
 def test_a_uid_protects_a_newer_job_with_the_same_id(cluster: Cluster):
     client, id = cluster.client(), "reused"
     old = submit(client, id).cancel()
-    client.delete(id)
+    client.job(id).delete()
     new = submit(client, id).cancel()
 
     changes: list[Callable[..., Any]] = [client.cancel, client.pause, client.resume, client.retry, client.delete]
     for change in changes:
         with pytest.raises(tiflow.NotFound, match="a newer job has the same id"):
             change(id, uid=old.uid)
-    client.delete(id, uid=new.uid)
+    client.job(id, uid=new.uid).delete()
 
 
 def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
@@ -120,7 +120,7 @@ def test_commands_that_change_nothing(cluster: Cluster, args: list[str], code: i
     done = cluster.cli("job", *args)
 
     assert (done.returncode, message in done.stdout + done.stderr) == (code, True), done
-    assert cluster.client().get("red:new-red").state == "paused"
+    assert cluster.client().job("red:new-red").info().state == "paused"
 
 
 def test_ids_come_from_stdin_and_an_error_does_not_stop_the_others(cluster: Cluster):
@@ -130,7 +130,7 @@ def test_ids_come_from_stdin_and_an_error_does_not_stop_the_others(cluster: Clus
     done = cluster.cli("job", "cancel", "-", "--reason", "outdated", "--json", input="missing\n\npiped\n")
 
     assert (done.returncode, [job["state"] for job in json.loads(done.stdout)]) == (3, ["canceled"])
-    assert any("outdated" in event.message for event in client.events("piped"))
+    assert any("outdated" in event.message for event in client.job("piped").history().events)
 
 
 def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Cluster):
@@ -148,9 +148,9 @@ def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Clust
         shown = b""
         while b"[y/N]" not in shown:
             shown += person.read(4_096)
-        client.cancel("ask-1")
-        client.delete("ask-1")
-        client.cancel("ask-0")  # it keeps its uid, but no longer matches
+        client.job("ask-1").cancel()
+        client.job("ask-1").delete()
+        client.job("ask-0").cancel()  # it keeps its uid, but no longer matches
         for id in ("ask-1", "ask-3"):
             submit(client, id)
         person.write(b"y\n")
@@ -158,7 +158,7 @@ def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Clust
 
     assert b"Pause 3 jobs with 3 tasks, 0 running?" in shown
     assert (cli.returncode, changed.split()) == (0, [b"ask-2"])
-    assert [job.id for job in client.list(search="ask-", state="waiting")] == ["ask-3", "ask-1"]
+    assert [job.id for job in client.jobs(search="ask-", state="waiting")] == ["ask-3", "ask-1"]
 
 
 def test_the_project_of_the_context_limits_the_jobs(

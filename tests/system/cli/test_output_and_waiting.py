@@ -25,11 +25,11 @@ Run = Callable[..., tuple[bytes, bytes]]
 def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1, slots=3) as one:
         client = one.client()
-        client.run_command(["sh", "-c", "echo a > out"], id="done", outputs=["out"]).wait()
-        client.run_command(["sh", "-c", "echo hi; exec sleep 600"], id="long")
+        client.command(["sh", "-c", "echo a > out"], id="done", outputs=["out"]).wait()
+        client.command(["sh", "-c", "echo hi; exec sleep 600"], id="long")
         yield one
-        client.cancel("long")
-        client.wait("long")
+        client.job("long").cancel()
+        client.job("long").wait()
 
 
 @pytest.fixture
@@ -76,9 +76,9 @@ def test_a_dash_is_stdout_or_refused(run: Run):
 def test_tasks_that_were_never_placed_are_not_read(run: Run, cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     client, (executor,), tasks = cluster.client(), cluster.executors, tiflow.Client.tasks
     run("job submit job.toml --id big --set count=10000000")
-    eventually(lambda: list(client.logs("big")), retry=(tiflow.NotFound,))
-    client.cancel("big")
-    client.wait("big")
+    eventually(lambda: list(client.job("big").logs()), retry=(tiflow.NotFound,))
+    client.job("big").cancel()
+    client.job("big").wait()
 
     def first_tasks(self: tiflow.Client, id: str, start: int = 0, **options):
         assert start < 3_000
@@ -128,6 +128,6 @@ def test_waiting_outlasts_an_outage(run: Run, cluster: Cluster, monkeypatch: pyt
             eventually(lambda: warnings or done.done())
         finally:
             cluster.restart("m1")
-            client.cancel(id)
+            client.job(id).cancel()
         done.result()
     assert "trying again" in warnings[0]

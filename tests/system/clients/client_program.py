@@ -30,7 +30,7 @@ async def with_asyncio():
 def refusal(function, *args, **options) -> str:
     try:
         function(*args, **options)
-    except tiflow.Rejected as error:
+    except tiflow.errors.Rejected as error:
         return str(error)
     raise AssertionError(f"{function} was not refused")
 
@@ -52,15 +52,15 @@ with tiflow.connect() as client:
         assert list(pool.map(abs, [-1, -2])) == [1, 2]
     with client.executor(working_dir=".", env="pyproject.toml") as pool:
         assert pool.submit(price).result() == 7
-    job = client.submit(tiflow.load_job("job.toml"))
-    assert [one.value.strip() for one in job.results()] == ["9437184 data/deep/large.bin"]
-    assert [one.value for one in client.run_command(["/bin/pwd"], cwd="/usr", result="stdout").results()] == [
+    job = client.start(tiflow.load_job("job.toml"))
+    assert [one.strip() for one in job.results()] == ["9437184 data/deep/large.bin"]
+    assert list(client.command(["/bin/pwd"], cwd="/usr", result="stdout").results()) == [
         "/usr\n"
     ]
     client.schedules.create("nightly", tiflow.load_job("nightly.toml"), cron="@daily")
     client.schedules.delete("nightly")
-    assert job.id in [one.id for one in client.list()]
-    assert client.diagnose().findings
+    assert job.id in [one.id for one in client.jobs()]
+    assert client.admin.diagnose().findings
     assert asyncio.run(with_asyncio()) == 2
 
 for name in [name for name in os.environ if name.startswith("TIFLOW_")]:

@@ -52,7 +52,7 @@ def scenario(store: Path) -> None:
         with open(cluster.directory / f"{name}.toml", "a") as file:
             file.write(f'labels.{name} = "yes"\n{more}\n')
     with cluster:
-        leader, (_, e2) = cluster.wait_leader(), cluster.client().executors()
+        leader, (_, e2) = cluster.wait_leader(), cluster.client().admin.executors()
         followers = [name for name in cluster.masters if name != leader]
         sh(f"mount -t tmpfs tmpfs {store}")  # hides it only from this process
         for name in ("e1", leader):
@@ -75,21 +75,21 @@ def scenario(store: Path) -> None:
         sh(f"ip -n {leader} route del blackhole {OUTSIDE}/32")  # saves the time of connection attempts
         cluster.kill_host("e2")  # its lease has not ended, so nothing is known to be lost
         fetch.FETCH_S_MAX = 0
-        for unreachable in (client.results("e2-batch"), client.logs("e2", 0)):
+        for unreachable in (client.job("e2-batch").results(details=True), client.job("e2").logs(0)):
             with pytest.raises(Unavailable, match="neither directly nor through a master"):
                 next(unreachable)
-        assert client.get("e2-batch").state == "succeeded"
+        assert client.job("e2-batch").info().state == "succeeded"
         stranger.stop(0)
 
 
 def read_everything(client: tiflow.Client, name: str) -> None:
     argv = ["sh", "-c", "seq 500 | tee out"]
-    client.run_command(argv, id=name, selectors=[name], outputs=["out"]).wait()
+    client.command(argv, id=name, selectors=[name], outputs=["out"]).wait()
     # the result of a single task would be in the log of the masters
-    batch = client.run_command(argv, id=f"{name}-batch", count=2, selectors=[name], result="stdout")
-    assert [result.value.strip() for result in batch.results()] == [NUMBERS.strip()] * 2
-    assert b"".join(chunk.data for chunk in client.logs(name, 0)).decode() == NUMBERS
-    assert [b"".join(client.read_file(file)).decode() for file in client.files(name)] == [NUMBERS]
+    batch = client.command(argv, id=f"{name}-batch", count=2, selectors=[name], result="stdout")
+    assert [result.strip() for result in batch.results()] == [NUMBERS.strip()] * 2
+    assert b"".join(chunk.data for chunk in client.job(name).logs(0)).decode() == NUMBERS
+    assert [b"".join(file.read()).decode() for file in client.job(name).files()] == [NUMBERS]
     with redirect_stdout(io.StringIO()) as shown, client.executor(selectors=[name]) as pool:
         assert pool.submit(bytes, 1 << 20).result() == bytes(1 << 20)
         pool.submit(print, "hello").result()
@@ -100,11 +100,11 @@ def read_everything(client: tiflow.Client, name: str) -> None:
 def continue_after_the_relay_died(cluster: Cluster, client: tiflow.Client) -> None:
     gate = cluster.directory / "gate"
     os.mkfifo(gate)
-    large = client.run_command(["sh", "-c", "truncate -s 40M out"], outputs=["out"])
+    large = client.command(["sh", "-c", "truncate -s 40M out"], outputs=["out"])
     large.wait()
-    parts = client.read_file(client.files(large.id)[0])
+    parts = client.job(large.id).files()[0].read()
     size = len(next(parts))
-    chunks = client.logs(client.run_command(["sh", "-c", f"echo before; cat {gate}"]).id, 0, follow=True)
+    chunks = client.job(client.command(["sh", "-c", f"echo before; cat {gate}"]).id).logs(0, follow=True)
     assert next(chunks).data == b"before\n"
     cluster.kill(next(name for name, one in cluster.addresses.items() if one == client._executors._router.last_relay))
     gate.write_text("after\n")

@@ -28,7 +28,7 @@ def test_a_local_cluster_leaves_nothing_behind(tmp_path: Path, is_killed: bool):
 import sys, tiflow, tiflow.client.connect
 tiflow.client.connect._is_dev_running = lambda: False  # a developer may run `tiflow dev`
 client = tiflow.connect()
-print('local' in repr(client), client.raft_status()[0].pid, tiflow.task(abs).submit(-1).result(), flush=True)
+print('local' in repr(client), client.admin.raft_status()[0].pid, tiflow.task(abs).submit(-1).result(), flush=True)
 sys.stdin.read()
 """
     with python(tmp_path, script) as process:

@@ -81,7 +81,7 @@ def test_a_broken_panel_leaves_the_page_of_its_job_usable(visit, new_cluster, tm
         "invalid": "The panel for invalid jobs has failed: SyntaxError",
         "good": "Panel of good",
     }.items():
-        cluster.client().run_job(job_type, id=job_type)
+        cluster.client().start({"type": job_type}, id=job_type)
         person.opens(f"jobs/{job_type}", text, "Members")
 
 
@@ -387,7 +387,7 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
 
 
 def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cluster: Cluster, tmp_path: Path):
-    cluster.client().run_command(["true"], id="opened")
+    cluster.client().command(["true"], id="opened")
     argv = [sys.executable, "-m", "tiflow", "ui", "opened", "--master-addrs", cluster.master_addrs]
     env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/link", "XDG_RUNTIME_DIR": str(tmp_path)}
     printed = check_output(argv, env=env | {"TIFLOW_TOKEN": cluster.admin_token()}, text=True)

@@ -20,15 +20,15 @@ LARGE_BYTES = 8 << 20  #: more than fits into a message of gRPC by default
 
 def main(address: str, http_address: str, ca_path: str, token: str) -> None:
     with tiflow.connect(address, ca_path=ca_path, token=token) as client:
-        for executor in client.executors():
+        for executor in client.admin.executors():
             with pytest.raises(socket.gaierror):  # otherwise this client would not be outside
                 socket.getaddrinfo(executor.address.partition(":")[0], None)
 
         script = f"seq 20000; head -c {LARGE_BYTES} /dev/zero >out"
-        job = client.run_command(["sh", "-c", script], result="stdout", outputs=["out"])
-        assert [result.value.strip() for result in job.results()] == [LINES.strip()]
-        assert b"".join(chunk.data for chunk in client.logs(job.id, 0)).decode() == LINES
-        assert [b"".join(client.read_file(file)) for file in client.files(job.id)] == [bytes(LARGE_BYTES)]
+        job = client.command(["sh", "-c", script], result="stdout", outputs=["out"])
+        assert [result.strip() for result in job.results()] == [LINES.strip()]
+        assert b"".join(chunk.data for chunk in client.job(job.id).logs(0)).decode() == LINES
+        assert [b"".join(file.read()) for file in client.job(job.id).files()] == [bytes(LARGE_BYTES)]
         with client.executor() as pool:
             assert pool.submit(bytes, LARGE_BYTES).result(timeout=120) == bytes(LARGE_BYTES)
 
@@ -41,7 +41,7 @@ def main(address: str, http_address: str, ca_path: str, token: str) -> None:
         assert json.dumps(LINES.strip())[1:-1] in results.read().decode()
 
     with tiflow.connect(address, ca_path=ca_path) as stranger, pytest.raises(Unauthenticated):
-        stranger.get(job.id)
+        stranger.job(job.id).info()
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from tiflow.spec.job_file import load_job
 def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, slots=10)
     paths = [path for path in WITH_JOB_MASTERS if path.stem != "replicate"]  # it needs databases, and never ends
-    jobs = [cluster.client().submit(load_job(str(path))) for path in paths]
+    jobs = [cluster.client().start(load_job(str(path))) for path in paths]
 
     assert jobs
-    assert [job.wait(timeout_s=120).state for job in jobs] == ["succeeded"] * len(jobs)
+    assert [job.wait(timeout=120).state for job in jobs] == ["succeeded"] * len(jobs)

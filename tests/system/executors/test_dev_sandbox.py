@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -33,11 +34,11 @@ def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
         assert dev.wait() == 0
 
     with started("--executors=0") as client:
-        id = client.run_command(["echo", "kept"], result="stdout").id
+        id = client.command(["echo", "kept"], result="stdout").id
     with started("--executors=1") as client:
-        assert [result.value.strip() for result in client.job(id).results()] == ["kept"]
+        assert [result.strip() for result in client.job(id).results()] == ["kept"]
     with started("--executors=0", "--fresh") as client, pytest.raises(NotFound):
-        client.get(id)
+        client.job(id).info()
 
 
 def test_landlock_is_the_second_choice_if_it_would_forbid_new_files_beside_the_data_directory():
@@ -54,10 +55,10 @@ def test_at_level_user_tasks_run_and_their_errors_name_the_sandbox(popen: Callab
         dev = popen([sys.executable, "-m", "tiflow", "dev", *options], stdout=subprocess.PIPE)
         try:
             with tiflow.connect(json.loads(dev.stdout.readline())["master_addrs"]) as client:
-                has_own_tmp = client.executors()[0].labels["sandbox"] == "user"
-                denied = client.run_command(["touch", "/etc/new"], retries_max=0)
-                missing = client.run_python("os:stat", ["/tmp/missing"], retries_max=0)
-                (denied_end,), (missing_end,) = (job.results(outcomes=True) for job in (denied, missing))
+                has_own_tmp = client.admin.executors()[0].labels["sandbox"] == "user"
+                denied = client.command(["touch", "/etc/new"], retries_max=0)
+                missing = start_map(client, "os:stat", ["/tmp/missing"], retries_max=0)
+                (denied_end,), (missing_end,) = (job.results(details=True) for job in (denied, missing))
             readable = {path.name for path in Path(top).iterdir() if path.stat().st_mode & 0o044}
         finally:
             dev.terminate()

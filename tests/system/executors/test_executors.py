@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -33,10 +34,10 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(cluster: Cluster):
     client = cluster.client()
-    job = client.run_command([sys.executable, "-c", BURN], count=2)
-    python = client.run_python("marks:burn", [80] * 2, path=WORK)
-    job.wait(timeout_s=30)
-    python.wait(timeout_s=30)
+    job = client.command([sys.executable, "-c", BURN], count=2)
+    python = start_map(client, "marks:burn", [80] * 2, path=WORK)
+    job.wait(timeout=30)
+    python.wait(timeout=30)
 
     for one in (job, python):
         (group,) = one.info().groups
@@ -57,30 +58,30 @@ def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(
 
 def test_results_and_logs_are_deleted_with_their_job(cluster: Cluster):
     client = cluster.client()
-    job = client.run_python("marks:big", [4_096] * 4, path=WORK)
-    talking = client.run_python("marks:talk", ["a"] * 4, path=WORK)
-    other = client.run_python("marks:big", [4_096] * 4, path=WORK)
+    job = start_map(client, "marks:big", [4_096] * 4, path=WORK)
+    talking = start_map(client, "marks:talk", ["a"] * 4, path=WORK)
+    other = start_map(client, "marks:big", [4_096] * 4, path=WORK)
     for one in (job, talking, other):
-        assert one.wait(timeout_s=20).state == "succeeded"
+        assert one.wait(timeout=20).state == "succeeded"
 
     def kept(uid: int) -> list[Path]:
         return [path for name in cluster.executors for path in cluster.data_dir(name).glob(f"*/{uid}")]
 
     assert kept(job.uid)
     assert kept(talking.uid)
-    client.delete(job.id)
-    client.delete(talking.id)
+    client.job(job.id).delete()
+    client.job(talking.id).delete()
 
     eventually(lambda: not kept(job.uid) and not kept(talking.uid))
     assert kept(other.uid)
-    assert [len(result.value) for result in other.results()] == [4_096] * 4
+    assert [len(result) for result in other.results()] == [4_096] * 4
 
 
 def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     go = tmp_path / "go"
     script = f"echo early; sleep 2; echo between; while ! test -e {go}; do sleep 0.1; done; echo late"
-    job = client.run_command(["sh", "-c", script])
+    job = client.command(["sh", "-c", script])
     eventually(lambda: "between" in cluster.cli("job", "logs", job.id).stdout)
     (task,) = job.tasks()
     log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/main/0.1.out"))
@@ -107,16 +108,16 @@ def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small
     client, ballast = cluster.client(), small_disk / "ballast"
 
     ballast.write_bytes(bytes(29 << 20))
-    eventually(lambda: {one.name: one.unhealthy for one in client.executors()} == {"e1": "", "e2": "disk full"})
-    job = client.run_python("marks:whoami", range(200), path=WORK, outputs=[])
-    assert set(results := [result.value for result in job.results()]) == {results[0]}
+    eventually(lambda: {one.name: one.unhealthy for one in client.admin.executors()} == {"e1": "", "e2": "disk full"})
+    job = start_map(client, "marks:whoami", range(200), path=WORK, outputs=[])
+    assert set(results := list(job.results())) == {results[0]}
     assert "e2 is alive, unhealthy: disk full" in cluster.cli("executor", "list", check=True).stderr
 
     ballast.unlink()
-    eventually(lambda: not any(one.unhealthy for one in client.executors()))
-    more = client.run_python("marks:slow", [0.2] * 4, path=WORK)
+    eventually(lambda: not any(one.unhealthy for one in client.admin.executors()))
+    more = start_map(client, "marks:slow", [0.2] * 4, path=WORK)
     eventually(lambda: {task.executor for task in more.tasks()} >= {"e1", "e2"})
-    assert more.wait(timeout_s=20).state == "succeeded"
+    assert more.wait(timeout=20).state == "succeeded"
 
 
 FORGET_FIRST_ASSIGNMENT = """
@@ -136,9 +137,9 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
     config = {"keepalive-interval": "100ms"}
     cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"e1": FORGET_FIRST_ASSIGNMENT})
 
-    job = cluster.client().run_command(["true"])
+    job = cluster.client().command(["true"])
 
-    assert job.wait(timeout_s=20).state == "succeeded"
+    assert job.wait(timeout=20).state == "succeeded"
     eventually(lambda: "session_diverged" in cluster.log("m1"))
 
 
@@ -160,21 +161,21 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
         tmp_path / "go",
     )
     client, wait = cluster.client(), ["sh", "-c", f"while ! test -e {go}; do sleep 0.05; done"]
-    long = client.run_command(wait)
+    long = client.command(wait)
     eventually(lambda: [task.state for task in long.tasks()] == ["running"])
     cluster.add_executor("sick")
     cluster.wait_executors(2)
-    job = client.run_command(wait)
+    job = client.command(wait)
     eventually(lambda: [task.state for task in job.tasks()] == ["running"])
 
     for count in range(1, 4):
         # the guardian must know the leader, and the leader must know of the death before the executor is restarted
         eventually(lambda count=count: cluster.log("sick").count("session_opened") == count)
         cluster.kill("sick")
-        eventually(lambda count=count: count in [one.failures for one in client.executors()])
+        eventually(lambda count=count: count in [one.failures for one in client.admin.executors()])
         cluster.restart("sick")
     cluster.wait_executors(2)
-    (excluded,) = [one for one in client.executors() if one.excluded_ms]
+    (excluded,) = [one for one in client.admin.executors() if one.excluded_ms]
     listed = cluster.cli("executor", "list", check=True).stderr
     (task,) = job.tasks()
     go.touch()
@@ -183,12 +184,12 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
     assert "alive, excluded for" in listed
     assert "3 failures, last: its agent died" in listed
     assert (task.state, task.attempt) == ("waiting", 2)
-    assert job.wait(timeout_s=20).state == "succeeded"
+    assert job.wait(timeout=20).state == "succeeded"
 
     (task,) = job.tasks()
     assert (task.state, task.attempt, task.executor) == ("succeeded", 2, "e1")
-    steps = [(one.attempt, one.kind, one.executor) for one in client.story(job.id).steps if one.kind != "started"]
+    steps = [(one.attempt, one.kind, one.executor) for one in client.job(job.id).history().tasks if one.kind != "started"]
     assert steps == [(1, "placed", "sick"), (1, "lost", "sick"), (2, "placed", "e1"), (2, "succeeded", "e1")]
     assert "its agent died" in cluster.cli("job", "story", job.id, "--task", "main/0", check=True).stdout
     with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
-        client.story(job.id, group="main", index=7)
+        client.job(job.id).history(group="main", index=7)

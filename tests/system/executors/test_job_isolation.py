@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
+from tests.support.calls import start_map
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -22,9 +23,9 @@ ONCE = RetryPolicy(attempts=1)
 def outcome(client: Client, name: str) -> Any:
     """Run a polite function as a job. Return its result, its error and its logs."""
     program.renew()
-    job = client.run_python("rude:be_polite", [name], path=WORK, retry=ONCE, outputs=[])
-    job.wait(timeout_s=60)
-    (result,) = job.results(outcomes=True)
+    job = start_map(client, "rude:be_polite", [name], path=WORK, retry=ONCE, outputs=[])
+    job.wait(timeout=60)
+    (result,) = job.results(details=True)
     output = []
     with suppress(NotFound):  # it wrote nothing
         output = sorted((chunk.stream, chunk.data) for chunk in job.logs())
@@ -46,6 +47,6 @@ def test_a_program_is_not_affected_by_the_program_before(
 ):
     client, fresh = executor
     program.renew()
-    client.run_python("rude:be_rude", rude, path=WORK, retry=ONCE, outputs=[]).wait(timeout_s=60)
+    start_map(client, "rude:be_rude", rude, path=WORK, retry=ONCE, outputs=[]).wait(timeout=60)
 
     assert outcome(client, polite) == fresh[polite]

@@ -14,6 +14,8 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from tests.support.calls import start
+from tests.support.calls import start_map
 import pytest
 from uv import find_uv_bin
 
@@ -92,7 +94,7 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
         child = subprocess.check_output([sys.executable, "-Pc", code], text=True)
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             spawned = pool.apply(version, ["shop"])
-        nested = tiflow.connect().run(version, "shop")
+        nested = start(tiflow.connect(), version, "shop").result()
         return Answer(), found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"
@@ -111,8 +113,8 @@ def test_an_environment_is_built_once_for_each_project_and_survives_a_restart(cl
 
     def run(**options) -> tuple[int, set[str]]:
         argv = ["sh", "-c", "shop; echo $MODE $VIRTUAL_ENV; echo >> $VIRTUAL_ENV/pyvenv.cfg && echo changed; true"]
-        job = client.run_command(argv, count=6, env=["shop"], env_vars={"MODE": "x"}, result="stdout", **options)
-        outputs = {one.value for one in job.results()}
+        job = client.command(argv, count=6, env=["shop"], env_vars={"MODE": "x"}, result="stdout", **options)
+        outputs = set(job.results())
         return builds(cluster, job.id), outputs
 
     first, (output,) = run()
@@ -135,11 +137,11 @@ def test_files_name_the_packages_and_a_lock_file_pins_them(cluster: Cluster, whe
     jobs = []
     for name in ("uv.lock", "pyproject.toml", "requirements.txt"):
         (tmp_path / "job.toml").write_text(f'argv = ["shop"]\nenv = "{name}"\nresult = "stdout"')
-        jobs.append(cluster.client().submit(tiflow.load_job(tmp_path / "job.toml")))
+        jobs.append(cluster.client().start(tiflow.load_job(tmp_path / "job.toml")))
     for file in tmp_path.iterdir():
         file.unlink()
 
-    assert [next(job.results()).value for job in jobs] == ["1\n", "2\n", "1\n"]
+    assert [next(job.results()) for job in jobs] == ["1\n", "2\n", "1\n"]
 
 
 def write(directory: Path, files: dict[str, str]) -> None:
@@ -175,21 +177,21 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
     monkeypatch.chdir(top)
     subprocess.run([find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable], check=True)
     client = cluster.client()
-    jobs = [client.run_command(["app"], working_dir=".", env=env, env_vars={"PATH": "/bin"}, result="stdout")]
+    jobs = [client.command(["app"], working_dir=".", env=env, env_vars={"PATH": "/bin"}, result="stdout")]
     (top / "libs/large/large.py").write_text("VERSION = 'edited'")
-    jobs += [client.run_python("app:child", [0], working_dir=".", env=env, path=[])]
+    jobs += [start_map(client, "app:child", [0], working_dir=".", env=env, path=[])]
     top.rename(tmp_path / "moved")
 
-    assert [next(job.results()).value for job in jobs] == ["7 mine 3 1\n", "7 edited 3 1\n"]
+    assert [next(job.results()) for job in jobs] == ["7 mine 3 1\n", "7 edited 3 1\n"]
     assert sum(builds(cluster, job.id) for job in jobs) == 1
 
 
 def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_path: Path):
     write(tmp_path, {"src/app.py": "import other", "more/other.py": "print(1)"})
     options = {"working_dir": tmp_path, "env_vars": {"PYTHONPATH": "more"}}
-    job = cluster.client().run_command([sys.executable, "-m", "app"], result="stdout", **options)
+    job = cluster.client().command([sys.executable, "-m", "app"], result="stdout", **options)
 
-    assert next(job.results()).value == "1\n"
+    assert next(job.results()) == "1\n"
 
 
 @pytest.mark.parametrize(
@@ -205,9 +207,9 @@ def test_settings_of_uv_are_followed_or_refused(cluster: Cluster, tmp_path: Path
     own = project("app", ["shop"], f"[tool.uv]\n{settings}")
     write(tmp_path, {"app/pyproject.toml": own, "shop/pyproject.toml": project("shop", [])})
     options = {"working_dir": tmp_path / "app", "env": tmp_path / "app/pyproject.toml"}
-    job = cluster.client().run_command(["shop"], result="stdout", **options)
+    job = cluster.client().command(["shop"], result="stdout", **options)
 
-    assert outcome in (job.wait(timeout_s=60).error or next(job.results()).value)
+    assert outcome in (job.wait(timeout=60).error or next(job.results()))
 
 
 def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path, tmp_path: Path):
@@ -217,16 +219,16 @@ def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path,
     client.projects.set("other")
     for number in range(BUILDS_MAX):
         make_source(wheels, f"stuck{number}", code)
-        client.run_command(["true"], env=[f"stuck{number}"])
+        client.command(["true"], env=[f"stuck{number}"])
     eventually(lambda: len(os.listdir(tmp_path)) == BUILDS_MAX)
 
-    assert not client.run_command(["till"], env=["till"], project="other").wait(timeout_s=30).error
+    assert not client.command(["till"], env=["till"], project="other").wait(timeout=30).error
     cluster.kill("e1")
 
 
 def test_a_build_on_a_full_disk_offers_the_tasks_to_other_executors(cluster: Cluster, wheels: Path):
     make_source(wheels, "full", "open('/dev/full', 'wb', 0).write(b'x')")
-    job = cluster.client().run_command(["true"], env=["full"], retries_max=0)
+    job = cluster.client().command(["true"], env=["full"], retries_max=0)
 
     eventually(lambda: builds(cluster, job.id, "no_room_for_tasks"))
     job.cancel()
@@ -247,7 +249,7 @@ def test_the_work_of_a_relay_ends_with_its_build():
 
 
 def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(cluster: Cluster):
-    job = cluster.client().run_python("builtins:abs", range(300), env=["shop==3"]).wait(timeout_s=60)
+    job = start_map(cluster.client(), "builtins:abs", range(300), env=["shop==3"]).wait(timeout=60)
 
     assert job.failed == 300
     assert "env = [shop==3] cannot be built: uv: " in job.error
@@ -268,14 +270,14 @@ time.sleep(600)
 """
     make_source(wheels, "slow", code)
     client = cluster.client()
-    job = client.run_python("builtins:abs", [1], env=["slow"])
+    job = start_map(client, "builtins:abs", [1], env=["slow"])
 
-    eventually(lambda: "executor e1 builds the environment" in client.get(job.id).waiting)
-    eventually(lambda: "building" in [event.kind for event in client.events(job.id)])
+    eventually(lambda: "executor e1 builds the environment" in client.job(job.id).info().waiting)
+    eventually(lambda: "building" in [event.kind for event in client.job(job.id).history().events])
     assert eventually((tmp_path / "lock").read_text, retry=(FileNotFoundError,)) == "refused\n"
     job.cancel()
     subprocess.run(["flock", tmp_path / "lock", "true"], check=True, timeout=60)
-    noted = [event.message for event in client.events(job.id) if event.kind == "building"]
+    noted = [event.message for event in client.job(job.id).history().events if event.kind == "building"]
     assert noted == ["executor e1 builds the environment"]
 
 
@@ -294,12 +296,12 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
     with pytest.raises(tiflow.TaskFailed, match=r'in `env`; if it is your own code, send it with working_dir="."'):
-        client.run(__import__, "later", retry=tiflow.RetryPolicy(1))
+        start(client, __import__, "later", retry=tiflow.RetryPolicy(1)).result()
     with pytest.raises(TypeError, match="a pool keeps no files"):
         client.executor(outputs=["*"])
 
     Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
-    assert 'requires-python = ">=4"' in client.run_command(["true"], env="pyproject.toml").wait(timeout_s=60).error
+    assert 'requires-python = ">=4"' in client.command(["true"], env="pyproject.toml").wait(timeout=60).error
 
 
 def test_a_build_that_was_lost_with_its_executor_is_no_failed_attempt(cluster: Cluster, wheels: Path, tmp_path: Path):
@@ -313,20 +315,20 @@ def build_wheel(directory, *_, **__):
 """
     make_wheel(tmp_path, "again", "1")
     make_source(wheels, "again", code)
-    job = cluster.client().run_command(["again"], env=["again"], result="stdout", retry=tiflow.RetryPolicy(1))
+    job = cluster.client().command(["again"], env=["again"], result="stdout", retry=tiflow.RetryPolicy(1))
     eventually((tmp_path / "began").exists)
     cluster.kill("e1")
     cluster.restart("e1")
 
-    assert next(job.results()).value == "1\n"
+    assert next(job.results()) == "1\n"
 
 
 def test_the_least_recently_used_environments_are_removed_unless_a_worker_uses_them(cluster: Cluster):
     client, prefix = cluster.client(), "__import__('sys').prefix"
 
     def build(name: str) -> Path:
-        job = client.run_command(["printenv", "VIRTUAL_ENV"], env=[name], result="stdout")
-        return Path(next(job.results()).value.strip())
+        job = client.command(["printenv", "VIRTUAL_ENV"], env=[name], result="stdout")
+        return Path(next(job.results()).strip())
 
     with client.executor(env=["large"]) as pool:
         of_idle_worker = Path(pool.submit(eval, prefix).result(60))
@@ -344,11 +346,11 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
         (venv / SITE / f"{name}.py").write_text("")
 
     def file_of(name: str, **options) -> str:
-        return next(client.run_python("builtins:eval", [f"__import__('{name}').__file__"], **options).results()).value
+        return next(start_map(client, "builtins:eval", [f"__import__('{name}').__file__"], **options).results())
 
     assert file_of("click", env="mine") == file_of("click", env=venv) == f"{venv}/{SITE}/click.py"
-    assert "cannot run its bin/python" in client.run_command(["true"], env="/none").wait(timeout_s=60).error
-    assert 'write a list: ["shop"]' in client.run_command(["true"], env="shop").wait(timeout_s=60).error
+    assert "cannot run its bin/python" in client.command(["true"], env="/none").wait(timeout=60).error
+    assert 'write a list: ["shop"]' in client.command(["true"], env="shop").wait(timeout=60).error
 
     monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
     monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])
@@ -356,7 +358,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     assert file_of("mine") == f"{venv}/{SITE}/mine.py"
     assert not file_of("click").startswith(str(venv))
     with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
-        next(client.run_python("mine:f", [1], env=["shop"]).results())
+        next(start_map(client, "mine:f", [1], env=["shop"]).results())
 
 
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):
@@ -378,14 +380,14 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
         cluster = new_cluster(masters=1, executors=1, executor_config=config)
         client = cluster.client()
         argv = ["sh", "-c", "shop; env; grep -r s3cret $VIRTUAL_ENV; true"]
-        output = next(client.run_command(argv, env=["shop"], result="stdout").results()).value
+        output = next(client.command(argv, env=["shop"], result="stdout").results())
         unlisted = "shop @ ${UV_DEFAULT_INDEX}/../shop-1-py3-none-any.whl"
-        errors = [client.run_command(["true"], env=[one]).wait(timeout_s=60).error for one in ("spy", unlisted)]
+        errors = [client.command(["true"], env=[one]).wait(timeout=60).error for one in ("spy", unlisted)]
         own = []
         for place in ("simple", "corp"):  # the first needs the password of the executor
             index = f'[[tool.uv.index]]\nurl = "http://127.0.0.1:{server.server_port}/{place}"\ndefault = true'
             write(tmp_path, {"pyproject.toml": project("app", ["shop"], index)})
-            own.append(client.run_command(["shop"], env=tmp_path / "pyproject.toml").wait(timeout_s=60).error)
+            own.append(client.command(["shop"], env=tmp_path / "pyproject.toml").wait(timeout=60).error)
         server.shutdown()
 
     assert output.startswith("1\n")
@@ -408,5 +410,5 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
     ],
 )
 def test_a_wrong_env_is_refused(cluster: Cluster, env: object, error: str):
-    with pytest.raises(tiflow.InvalidArgument, match=error):
-        cluster.client().run(abs, 1, env=env)
+    with pytest.raises(tiflow.errors.InvalidArgument, match=error):
+        start(cluster.client(), abs, 1, env=env).result()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster, channel_of, eventually
@@ -54,9 +55,9 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
     """
     client, user = cluster.client(), pwd.getpwnam("nobody")
 
-    (command,) = client.run_command(["sh", "-c", script], result="stdout", retries_max=0).results()
+    (command,) = client.command(["sh", "-c", script], result="stdout", retries_max=0).results(details=True)
     reads = [f"open('/proc/self/{name}').read()" for name in ("status", "environ")]
-    status, environ = (one.value for one in client.run_python("builtins:eval", reads, retries_max=0).results())
+    status, environ = start_map(client, "builtins:eval", reads, retries_max=0).results()
 
     assert command.value == f"nobody nobody {user.pw_gid}\n"
     assert "Uid:" + f"\t{user.pw_uid}" * 4 in status
@@ -66,13 +67,13 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
 
 def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
     client, top = cluster.client(), cluster.directory
-    job = client.run_command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries_max=0).wait(timeout_s=60)
+    job = client.command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries_max=0).wait(timeout=60)
     assert (top / f"e1/files/{job.uid}/main/0.1").is_symlink()
     (results := top / f"e1/results/{job.uid}/main").mkdir(parents=True)
     (results / "0.1").symlink_to(top / "key")  # a Python task can swap its result just before it is moved
 
-    assert list(client.files(job.id)) == []
-    with channel_of("master", client.executors()[0].address) as channel:
+    assert list(client.job(job.id).files()) == []
+    with channel_of("master", client.admin.executors()[0].address) as channel:
         executor = rpc.ExecutorStub(channel)
         for file in ("", "key"):
             with pytest.raises(grpc.RpcError, match="not found"):
@@ -85,12 +86,12 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
     client, parts = cluster.client(), [str(cluster.data_dir("e1") / name) for name in ("work", "results", "files")]
     script = 'chmod 0 "$@"; chmod 0 ../tmp ..'  # only the last two are its own
 
-    job = client.run_command(["sh", "-c", script, "sh", *parts], outputs=[], retries_max=0).wait(timeout_s=60)
+    job = client.command(["sh", "-c", script, "sh", *parts], outputs=[], retries_max=0).wait(timeout=60)
 
     assert job.state == "succeeded"
     script = "touch x $TMPDIR/x; seq 99999"
-    later = client.run_command(["sh", "-ec", script], result="stdout", outputs=["x"], retries_max=0)
-    assert later.wait(timeout_s=60).state == "succeeded"
+    later = client.command(["sh", "-ec", script], result="stdout", outputs=["x"], retries_max=0)
+    assert later.wait(timeout=60).state == "succeeded"
     boxes = cluster.data_dir("e1") / "work"
     eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
 
@@ -98,19 +99,19 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
     client, data = cluster.client(), cluster.data_dir("e1")
     script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; chmod 500 a b; head -c 2000000 /dev/zero"
-    client.run_command(["chmod", "500", ".."], outputs=[]).wait(timeout_s=60)
-    job = client.run_command(["sh", "-ec", script], result="stdout", outputs=["a"], retries_max=0)
+    client.command(["chmod", "500", ".."], outputs=[]).wait(timeout=60)
+    job = client.command(["sh", "-ec", script], result="stdout", outputs=["a"], retries_max=0)
 
-    assert [len(result.value) for result in job.results()] == [2_000_000]
-    assert [b"".join(client.read_file(file)) for file in client.files(job.id)] == [b"kept\n"]
-    client.delete(job.id)
+    assert [len(result) for result in job.results()] == [2_000_000]
+    assert [b"".join(file.read()) for file in client.job(job.id).files()] == [b"kept\n"]
+    client.job(job.id).delete()
     eventually(lambda: not [*data.glob(f"*/{job.uid}"), *data.glob("work/*/c*")])
 
 
 def test_tasks_die_with_their_executor(cluster: Cluster):
     (mark := cluster.directory / "pid").touch()
     mark.chmod(0o666)
-    job = cluster.client().run_command(["sh", "-c", f"echo $$ >{mark}; exec sleep 600"])
+    job = cluster.client().command(["sh", "-c", f"echo $$ >{mark}; exec sleep 600"])
     pid = int(eventually(lambda: mark.read_text()))
 
     cluster.kill("e1", signal.SIGKILL)
@@ -118,7 +119,7 @@ def test_tasks_die_with_their_executor(cluster: Cluster):
     eventually(lambda: not Path(f"/proc/{pid}").exists())
     job.cancel()
     cluster.restart("e1")
-    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
 
 
 @pytest.mark.parametrize(

@@ -40,8 +40,8 @@ def main(file: Path) -> None:
         eventually(lambda: len(connected(cluster)) == 3)
         cluster.kill("m1")
         assert cluster.wait_leader() in ("m2", "m3")
-        cluster.client().run_command(["true"], id="j")
-        assert cluster.client().get("j").state == "waiting"
+        cluster.client().command(["true"], id="j")
+        assert cluster.client().job("j").info().state == "waiting"
 
 
 def connected(cluster: Cluster) -> set[str]:

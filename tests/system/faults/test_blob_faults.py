@@ -8,6 +8,9 @@ import subprocess
 import sys
 from collections.abc import Callable
 
+from tests.support.calls import start
+from tests.support.calls import start_map
+from typing import Any
 import pytest
 
 import tiflow
@@ -31,13 +34,13 @@ BlobFiles.room_bytes = lambda self: 1_000 if os.path.exists({path!r}) else 1 << 
 NewCluster = Callable[..., Cluster]
 
 
-def submit(client: tiflow.Client, **options: object) -> tiflow.JobHandle:
+def submit(client: tiflow.Client, **options: object) -> tiflow.Job[Any]:
     """Submit a job with DATA that waits for an executor with the label `later`."""
-    return client.run_python(lambda data: hashlib.sha256(data).digest(), [DATA], selectors=["later"], **options)
+    return start_map(client, lambda data: hashlib.sha256(data).digest(), [DATA], selectors=["later"], **options)
 
 
-def is_right(job: tiflow.JobHandle) -> bool:
-    return [result.value for result in job.results()] == [hashlib.sha256(DATA).digest()]
+def is_right(job: tiflow.Job[Any]) -> bool:
+    return list(job.results()) == [hashlib.sha256(DATA).digest()]
 
 
 def lose(cluster: Cluster, name: str) -> None:
@@ -59,7 +62,7 @@ def test_acknowledged_data_survives_the_loss_of_one_holder_after_another(new_clu
     cluster.add_executor("e3", labels={"later": "1"})
     client = cluster.client()
     assert is_right(client.job(job_id))
-    client.delete(job_id)
+    client.job(job_id).delete()
     eventually(lambda: not stores.holders(cluster))
 
 
@@ -89,7 +92,7 @@ def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster
     cluster.restart(cluster.wait_leader())
     eventually(lambda: not stores.holders(cluster, 9_000_000))
     assert handle.get() == DATA
-    assert client.run(len, handle) == len(DATA)
+    assert start(client, len, handle).result() == len(DATA)
 
 
 def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pytest.MonkeyPatch):
@@ -101,8 +104,8 @@ def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pyte
         handle = client.put(DATA)
         eventually(lambda: not stores.holders(cluster))
 
-    with pytest.raises(tiflow.FailedPrecondition, match=r"no longer in the cluster: .* put the value again"):
-        client.run_python(len, [handle])
+    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"no longer in the cluster: .* put the value again"):
+        start_map(client, len, [handle])
 
 
 def test_a_damaged_copy_is_replaced_and_never_used(new_cluster: NewCluster):
@@ -111,9 +114,9 @@ def test_a_damaged_copy_is_replaced_and_never_used(new_cluster: NewCluster):
     (damaged,) = stores.files(cluster, "e1")
     damaged.chmod(0o644)
     damaged.write_bytes(DATA[::-1])
-    client.drain("e2")
+    client.admin.drain("e2")
 
-    assert client.run(lambda data: data[:100], handle) == DATA[:100]
+    assert start(client, lambda data: data[:100], handle).result() == DATA[:100]
     assert damaged.read_bytes() == DATA
 
 
@@ -121,20 +124,20 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
     config = CONFIG | {"data": {"lease": "1s", "quota": "5MiB"}, "metadata": {"retention": "0s"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client = cluster.client()
-    first, second = (client.run_python(len, [DATA]) for _ in range(2))
-    eventually(lambda: client.cluster_status().archived == 2)
-    client.delete(second.id)
+    first, second = (start_map(client, len, [DATA]) for _ in range(2))
+    eventually(lambda: client.admin.cluster_status().archived == 2)
+    client.job(second.id).delete()
     cluster.restart("m1")
     passing = client.put(bytes(MIB))
     del passing
     eventually(lambda: len(stores.files(cluster, "e1")) == 1)  # garbage has been collected
-    assert [result.value for result in client.clone(first.id).results()] == [len(DATA)]
+    assert list(client.start(from_job=first.id).results()) == [len(DATA)]
 
-    handle = eventually(lambda: client.put(DATA[::-1]), retry=(tiflow.ResourceExhausted,))
+    handle = eventually(lambda: client.put(DATA[::-1]), retry=(tiflow.errors.ResourceExhausted,))
     eventually(lambda: len(stores.files(cluster, "e1")) == len(stores.files(cluster, "m1")) == 1)
     assert handle.get() == DATA[::-1]
-    with pytest.raises(tiflow.FailedPrecondition, match=r"3 MiB of the data of job .* submit the job again"):
-        eventually(lambda: not client.clone(first.id))
+    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"3 MiB of the data of job .* submit the job again"):
+        eventually(lambda: not client.start(from_job=first.id))
 
 
 def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
@@ -161,16 +164,16 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     (tmp_path / "e1").touch()
     handle, small = client.put(DATA), client.put(DATA[:10_000])  # the planner does not care where the small one is
     assert stores.holders(cluster) == ["m1", "e2"]
-    assert client.run(len, small, retry=tiflow.RetryPolicy(attempts=1), job_timeout_s=LONG_S) == 10_000
-    assert list(client.map(len, [handle] * 4, retry=tiflow.RetryPolicy(attempts=1))) == [len(DATA)] * 4
+    assert start(client, len, small, retry=tiflow.RetryPolicy(attempts=1), job_timeout_s=LONG_S).result() == 10_000
+    assert list(start_map(client, len, [handle] * 4, retry=tiflow.RetryPolicy(attempts=1)).results()) == [len(DATA)] * 4
 
     (tmp_path / "m1").touch()
-    with pytest.raises(tiflow.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
+    with pytest.raises(tiflow.errors.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
         client.put(os.urandom(MIB))
-    assert client.run(len, handle) == len(DATA)
-    client.drain("e2")
+    assert start(client, len, handle).result() == len(DATA)
+    client.admin.drain("e2")
     with pytest.raises(tiflow.TaskFailed, match="executor e1 has no room for 3 MiB"):
-        client.run(len, handle, retry=tiflow.RetryPolicy(attempts=1))
+        start(client, len, handle, retry=tiflow.RetryPolicy(attempts=1)).result()
 
 
 def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):
@@ -183,7 +186,7 @@ def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: 
         lose(cluster, name)
 
     cluster.add_executor("e3")
-    assert [result.value for result in client.schedules.trigger("rare").results()] == ["a", "b"]
+    assert list(client.schedules.trigger("rare").results()) == ["a", "b"]
 
 
 @pytest.mark.parametrize("can_repeat", [True, False])
@@ -198,15 +201,15 @@ def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluste
         {"name": "b", "argv": ["sh", "-c", "cat a/*/made"], "after": ["a", "gate"], "inputs": [{"group": "a"}]},
     ]
     groups[2] |= {"count": 3, "result": "stdout", "attempts": 1}
-    job = client.submit(parse_job({"group": groups}, "job", None))
+    job = client.start(parse_job({"group": groups}, "job", None))
     eventually(lambda: job.info().succeeded == 4)
-    lost = [task.index for task in client.tasks(job.id, group="a") if task.executor == "e1"]
+    lost = [task.index for task in client.job(job.id).tasks(group="a") if task.executor == "e1"]
     lose(cluster, "e1")  # the only slot that is left must first run the earlier tasks
-    eventually(lambda: [one.name for one in client.executors() if one.state != "gone"] == ["e2"])
+    eventually(lambda: [one.name for one in client.admin.executors() if one.state != "gone"] == ["e2"])
     (tmp_path / "go").touch()
 
-    ended = [one for one in job.results(outcomes=True) if one.group == "b"]
-    assert lost == [task.index for task in client.tasks(job.id, group="a") if task.attempt > 1] != []
+    ended = [one for one in job.results(details=True) if one.group == "b"]
+    assert lost == [task.index for task in client.job(job.id).tasks(group="a") if task.attempt > 1] != []
     if can_repeat:
         assert [one.value for one in ended] == ["0\n1\n2\n3\n"] * 3
     else:

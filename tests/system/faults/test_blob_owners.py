@@ -4,6 +4,7 @@ import shutil
 import subprocess
 from collections.abc import Callable
 
+from tests.support.calls import start_map
 import tiflow
 from tests.support import stores
 from tests.support.cluster import Cluster, eventually
@@ -38,14 +39,14 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     raft, backup = cluster.data_dir("m1") / "raft", str(tmp_path / "backup")
     early = submit(client := cluster.client()).id
     cluster.cli("cluster", "backup", backup, check=True)
-    late = client.run_python(len, [bytes(2 * MIB)], selectors=["later"]).id
+    late = start_map(client, len, [bytes(2 * MIB)], selectors=["later"]).id
 
     # an empty cluster stores the same content, and removes it
     client = reboot(cluster, lambda: raft.rename(tmp_path / "original"))
     own = submit(client)
     until_sizes(cluster, [2, 3, 3])
-    client.cancel(own.id)
-    client.delete(own.id)
+    client.job(own.id).cancel()
+    client.job(own.id).delete()
     until_sizes(cluster, [2, 3])
 
     def restore() -> None:
@@ -57,15 +58,15 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     # a restored cluster gets the blob of its job, and removes only its own links
     client = reboot(cluster, restore)
     until_sizes(cluster, [2, 3, 3])
-    client.cancel(early)
-    client.delete(early)
+    client.job(early).cancel()
+    client.job(early).delete()
     until_sizes(cluster, [2, 3])
     submit(client)
 
     client = reboot(cluster, lambda: (shutil.rmtree(raft), (tmp_path / "original").rename(raft)))
 
     def remedies() -> dict[tuple[str, ...], str]:
-        found = {one.names: one.remedy for one in client.diagnose().findings if one.check == "set-aside"}
+        found = {one.names: one.remedy for one in client.admin.diagnose().findings if one.check == "set-aside"}
         assert found.keys() == {("m1",), ("e1",)}, "the executor has only just started"
         return found
 
@@ -74,7 +75,7 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
     until_sizes(cluster, [2, 3])
     cluster.add_executor("e2", labels={"later": "1"})
     assert is_right(client.job(early))
-    assert [result.value for result in client.job(late).results()] == [2 * MIB]
+    assert list(client.job(late).results()) == [2 * MIB]
 
 
 def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_path, monkeypatch):
@@ -96,25 +97,25 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
 
     with tiflow.connect():
         order.options(id="order").start()
-    assert client.wait("order", timeout_s=LONG_S).state == "failed"
-    other = client.run_python(len, [DATA]).id
-    eventually(lambda: client.cluster_status().archived == 2, LONG_S)
+    assert client.job("order").wait(timeout=LONG_S).state == "failed"
+    other = start_map(client, len, [DATA]).id
+    eventually(lambda: client.admin.cluster_status().archived == 2, LONG_S)
     client = reboot(cluster, gate.touch)
 
     cluster.kill_host("e1")  # it misses the deletion
-    client.delete(other)
+    client.job(other).delete()
     eventually(lambda: sizes(cluster, "m1") == [2], LONG_S, retry=(FileNotFoundError,))
     cluster.restart("e1")
     until_sizes(cluster, [2])
 
-    client.retry("order")
-    assert client.wait("order", timeout_s=LONG_S).state == "succeeded"
-    eventually(lambda: client.cluster_status().archived == 1, LONG_S)
+    client.job("order").retry()
+    assert client.job("order").wait(timeout=LONG_S).state == "succeeded"
+    eventually(lambda: client.admin.cluster_status().archived == 1, LONG_S)
     ten_days_later = "from tiflow.master.replica.proposer import Proposer as P; now = P.wall_ms\n"
     cluster.patch("m1", ten_days_later + "P.wall_ms = lambda self: now(self) + 864_000_000")
     client = reboot(cluster, tuple)
     until_sizes(cluster, [4])  # only the result outlives `data.keep`
-    client.delete("order")
+    client.job("order").delete()
     until_sizes(cluster, [])
 
 
@@ -124,12 +125,12 @@ def test_all_machines_are_replaced_one_by_one(new_cluster: NewCluster, tmp_path)
     cluster = new_cluster(masters=3, executors=2, master_config=CONFIG, patches=patches)
     client = cluster.client()
     job = submit(client)
-    canceled = client.run_python(len, [bytes(2 * MIB)], selectors=["later"])
-    client.cancel(canceled.id)
+    canceled = start_map(client, len, [bytes(2 * MIB)], selectors=["later"])
+    client.job(canceled.id).cancel()
 
     full.touch()
-    client.drain("e1")
-    drained = client.drain("e2")
+    client.admin.drain("e1")
+    drained = client.admin.drain("e2")
     assert (drained.state, drained.blobs_left >= 2) == ("draining", True)
     full.unlink()
     cluster.cli("executor", "drain", "e1", "e2", "--wait", check=True)
@@ -148,5 +149,5 @@ def test_all_machines_are_replaced_one_by_one(new_cluster: NewCluster, tmp_path)
 
     cluster.add_executor("e3", labels={"later": "1"})
     assert is_right(job)
-    client.retry(canceled.id)
-    assert [result.value for result in client.job(canceled.id).results()] == [2 * MIB]
+    client.job(canceled.id).retry()
+    assert list(client.job(canceled.id).results()) == [2 * MIB]

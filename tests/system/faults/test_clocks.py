@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
-from tiflow import MasterInfo
+from tiflow.types import MasterInfo
 from tiflow.master.replica.clocks import Clocks, correction_ms
 
 NewCluster = Callable[..., Cluster]
@@ -39,7 +39,7 @@ def test_a_cluster_that_formed_two_days_ahead_works_after_the_correction(new_clu
 
     clocks.set(0, "m1")
 
-    assert cluster.client().run_command(["true"]).wait(timeout_s=30).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=30).state == "succeeded"
     wait_for_a_timely_run(runs)
     cluster.restart("m1")
     with cluster.client().executor() as pool:

@@ -4,12 +4,13 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tests.unit.sched.support import Cluster as Machine
-from tiflow import AlreadyExists
+from tiflow.errors import AlreadyExists
 from tiflow.sched.state.commands import FORMAT, SetFormat
 
 WORK = [Path(marks.__file__).parent]
@@ -19,10 +20,10 @@ WORK = [Path(marks.__file__).parent]
 def test_a_copy_is_refused_while_the_original_lives_and_waits_for_its_lease(new_cluster: Callable[..., Cluster], tls):
     cluster = new_cluster(masters=1, executors=1, tls=tls, executor_config={"drain-timeout": "1s"})
     client, file = cluster.client(), cluster.directory / "marks"
-    client.run_command(["true"]).wait()  # the journal is not empty
-    job = client.run_python("marks:hold", [[str(file), 600]], path=WORK)
+    client.command(["true"]).wait()  # the journal is not empty
+    job = start_map(client, "marks:hold", [[str(file), 600]], path=WORK)
     eventually(lambda: marks.read(file))
-    (original,) = client.executors()
+    (original,) = client.admin.executors()
     shutil.copytree(cluster.data_dir("e1"), cluster.data_dir("e2"), ignore=shutil.ignore_patterns("work"))
 
     cluster.add_executor("e2")

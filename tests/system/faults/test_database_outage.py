@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+from tests.support.calls import start_map
 import pytest
 import sqlalchemy as sa
 
@@ -55,11 +56,11 @@ class Load:
             while not self._stop.is_set():
                 began_s = time.monotonic()
                 id, number = f"load-{number}", number + 1
-                self._client.run_python("operator:neg", [number, number], id=id)
-                assert self._client.wait(id, timeout_s=30 * SLOWDOWN).state == "succeeded"
+                start_map(self._client, "operator:neg", [number, number], id=id)
+                assert self._client.job(id).wait(timeout=30 * SLOWDOWN).state == "succeeded"
                 self.slowest_s = max(self.slowest_s, time.monotonic() - began_s)
                 if number % 5 == 0:
-                    self._client.delete(id)
+                    self._client.job(id).delete()
                 else:
                     self.kept.append(id)
         except (TiflowError, AssertionError) as error:
@@ -73,7 +74,7 @@ class Load:
 
 
 def metadata(client: Client) -> Any:
-    return client.cluster_status().metadata
+    return client.admin.cluster_status().metadata
 
 
 def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:
@@ -145,11 +146,11 @@ def test_a_database_may_be_started_after_the_masters(
     own_server.kill()
     cluster = new_cluster(masters=1, executors=1, metadata_url=url, data_dir=tmp_path)
     client = cluster.client()
-    ids = [client.run_command(["true"]).wait(timeout_s=20).id for _ in range(3)]
+    ids = [client.command(["true"]).wait(timeout=20).id for _ in range(3)]
     eventually(lambda: metadata(client).state == "unavailable", within_s=20)
     assert "Can't connect to MySQL server" in metadata(client).error
     assert "secret" not in cluster.cli("cluster", "status", check=True).stdout
-    assert [job.id for job in client.list()] == ids[::-1]
+    assert [job.id for job in client.jobs()] == ids[::-1]
     own_server.start()
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
     cluster.stop()

@@ -17,7 +17,7 @@ def test_the_order_of_groups_is_kept_when_executors_and_the_leader_die(
 ):
     cluster = new_cluster(executors=3)
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
-    job = cluster.client().submit(
+    job = cluster.client().start(
         JobSpec(
             "",
             (
@@ -34,7 +34,7 @@ def test_the_order_of_groups_is_kept_when_executors_and_the_leader_die(
     cluster.kill("e2")
     cluster.kill(cluster.wait_leader())
 
-    info = job.wait(timeout_s=60)
+    info = job.wait(timeout=60)
     assert (info.state, info.succeeded) == ("succeeded", 16)
     for earlier, later in ((first, second), (second, third)):
         ends = {mark["index"]: mark["at"] for mark in marks.read(earlier) if mark["event"] == "end"}

@@ -63,7 +63,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 ):
     cluster = new_cluster(executors=1, data_dir=tmp_path, master_config=RESERVE | {"keepalive-ttl": "3s"})
     client = cluster.client(timeout=3.0)
-    running = client.run_command(["sleep", "8"])
+    running = client.command(["sleep", "8"])
     eventually(lambda: running.info().running == 1)
     submissions = Submissions(client)
     submissions.wait_for_more()
@@ -75,7 +75,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 
     def refusal() -> str:
         with pytest.raises(TiflowError) as caught:
-            client.run_command(["true"])
+            client.command(["true"])
         return str(caught.value) if caught.type is NoSpace else ""
 
     text = eventually(refusal, within_s=20, retry=())
@@ -89,14 +89,14 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
 
     submissions.wait_for_more()
     assert_no_job_was_lost(cluster, submissions)
-    assert running.wait(timeout_s=30).state == "succeeded"
+    assert running.wait(timeout=30).state == "succeeded"
     assert "lease_lost" not in cluster.log("e1")
 
 
 def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(executors=1, slots=2, data_dir=tmp_path, master_config=RESERVE)
     client = cluster.client()
-    canceled, moved = (client.run_command(["sleep", "600"]) for _ in range(2))
+    canceled, moved = (client.command(["sleep", "600"]) for _ in range(2))
     eventually(lambda: canceled.info().running == moved.info().running == 1)
     # a schedule that is always due, and cannot fire, must not keep the leader from stopping tasks
     (tmp_path / "job.toml").write_text('type = "command"\nargv = ["true"]\n')
@@ -108,8 +108,8 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
 
     canceled.cancel()
     eventually(lambda: canceled.info().state == "canceled")
-    client.delete(canceled.id)
-    client.drain("e1", deadline_s=0)
+    client.job(canceled.id).delete()
+    client.admin.drain("e1", deadline_s=0)
     eventually(lambda: moved.info().running == 0)
 
     assert "lease_lost" not in cluster.log("e1")
@@ -117,7 +117,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
         disk.leave(MIB)
     eventually(lambda: all(status.disk_free_bytes < 2 * MIB for status in cluster.status().values()))
     with pytest.raises(TiflowError):  # the rest of the reserve is for elections
-        cluster.client(timeout=1.5).cancel(moved.id)
+        cluster.client(timeout=1.5).job(moved.id).cancel()
     for disk in disks.values():
         disk.remove()
 

@@ -50,12 +50,12 @@ def test_recorded_steps_never_change_and_each_attempt_has_one_effect(
             job = order.start(str(log))
             for value in range(3):
                 job.signal("go", value)
-            results.append(job.result(timeout_s=LONG_S))
+            results.append(job.result(timeout=LONG_S))
         return results
 
     faults, until_s = Counter[str](), time.monotonic() + FAULTS_S
     with tiflow.connect(cluster.master_addrs), ThreadPoolExecutor(CLIENTS) as threads:
-        clients = [threads.submit(run_orders) for _ in range(CLIENTS)]
+        clients = [threads.start(run_orders) for _ in range(CLIENTS)]
         try:
             while time.monotonic() < until_s or not faults["executor"]:
                 for kind in ("leader", "executor"):

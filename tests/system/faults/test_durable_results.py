@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
+from tests.support.calls import start_map
+from tests.support.calls import steps_of
 import pytest
 
 import tiflow
@@ -42,8 +44,8 @@ def cut_power(cluster: Cluster, power: PowerCut) -> None:
     cluster.wait_executors(1, within_s=LONG_S)
 
 
-def run_function(client: tiflow.Client, runs: Path, size: int, **options: Any) -> tiflow.JobHandle:
-    return client.run_python("single:letters_of", [[str(runs), size]], path=WORK, **options)
+def run_function(client: tiflow.Client, runs: Path, size: int, **options: Any) -> tiflow.Job[Any]:
+    return start_map(client, "single:letters_of", [[str(runs), size]], path=WORK, **options)
 
 
 def sizes_in(runs: Path) -> list[int]:
@@ -69,29 +71,29 @@ def test_results_survive_a_power_cut_and_then_their_executor(
     client, runs = cluster.client(), tmp_path / "runs"
     with tiflow.connect(cluster.master_addrs):
         waiting = client.job(single.workflow.start(str(runs)).id)
-    eventually(lambda: sum(step.kind == "signal" for step in waiting.steps().steps), within_s=LONG_S)
+    eventually(lambda: sum(step.kind == "signal" for step in steps_of(waiting).steps), within_s=LONG_S)
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero | tr '\\0' x"
     jobs = {size: run_function(client, runs, size) for size in (300, 4_000, 700_000)}
-    jobs[9_000] = client.run_command(["sh", "-c", script], result="stdout")
-    ended = [job.wait(timeout_s=LONG_S).ended_at_ms for job in jobs.values()]
+    jobs[9_000] = client.command(["sh", "-c", script], result="stdout")
+    ended = [job.wait(timeout=LONG_S).ended_at_ms for job in jobs.values()]
     sizes = sorted([*jobs, *STEP_SIZES])
 
     def check() -> None:
         for size, job in jobs.items():
-            assert [(result.value, result.attempt) for result in job.results()] == [("x" * size, 1)]
+            assert [(result.value, result.attempt) for result in job.results(details=True)] == [("x" * size, 1)]
         assert sizes_in(runs) == sizes
 
     cut_power(cluster, power)
     check()
     waiting.signal("go")
-    assert waiting.result(timeout_s=LONG_S) == "x" * sum(STEP_SIZES)
+    assert waiting.result(timeout=LONG_S) == "x" * sum(STEP_SIZES)
 
     cluster.kill_host("e1")  # for good
-    eventually(lambda: client.cluster_status().archived == 6, within_s=LONG_S)
+    eventually(lambda: client.admin.cluster_status().archived == 6, within_s=LONG_S)
     cluster.restart("m1")
     cluster.wait_leader()
     check()
-    assert waiting.result() == next(waiting.results()).value == "x" * sum(STEP_SIZES)
+    assert waiting.result() == next(waiting.results()) == "x" * sum(STEP_SIZES)
     assert [job.info().ended_at_ms for job in jobs.values()] == ended
     url = f"http://{cluster.http_addresses['m1']}/api/v1/jobs/{jobs[700_000].id}/results"
     with urlopen(Request(url, headers=dict(cluster.metadata()))) as response:
@@ -117,11 +119,11 @@ def test_the_shared_store_survives_a_power_cut(power: PowerCut, new_cluster: New
     )
     runs = tmp_path / "runs"
     job = run_function(cluster.client(), runs, 50_000)
-    job.wait(timeout_s=LONG_S)
+    job.wait(timeout=LONG_S)
 
     cut_power(cluster, power)
 
-    assert [result.value for result in job.results()] == ["x" * 50_000]
+    assert list(job.results()) == ["x" * 50_000]
     assert sizes_in(runs) == [50_000]
 
 
@@ -130,20 +132,20 @@ def test_a_result_waits_for_the_quota_of_its_project(new_cluster: NewCluster, tm
     client, runs = cluster.client(), tmp_path / "runs"
     assert cluster.cli("project", "set", "small", "--data-max", "1MiB").returncode == 0
     first = run_function(client, runs, 700_000, project="small")
-    first.wait(timeout_s=LONG_S)
+    first.wait(timeout=LONG_S)
     second, canceled = (run_function(client, runs, size, project="small") for size in (700_001, 700_002))
 
     for job in (second, canceled):
         eventually(lambda job=job: any("--data-max" in reason for reason in job.info().waiting), within_s=LONG_S)
-    assert client.run_command(["true"]).wait(timeout_s=LONG_S).state == "succeeded", "the slot is free"
+    assert client.command(["true"]).wait(timeout=LONG_S).state == "succeeded", "the slot is free"
     canceled.cancel()
-    assert canceled.wait(timeout_s=LONG_S).state == "canceled"
+    assert canceled.wait(timeout=LONG_S).state == "canceled"
     cluster.restart("m1")
     cluster.wait_leader()
     first.delete()
 
-    assert second.wait(timeout_s=LONG_S).state == "succeeded"
-    assert [(len(result.value), result.attempt) for result in second.results()] == [(700_001, 1)]
+    assert second.wait(timeout=LONG_S).state == "succeeded"
+    assert [(len(result.value), result.attempt) for result in second.results(details=True)] == [(700_001, 1)]
     assert sizes_in(runs) == [700_000, 700_001, 700_002]
 
 
@@ -163,19 +165,19 @@ def test_a_result_waits_for_a_full_disk(full_store: Path, new_cluster: NewCluste
         tmp_path / "runs",
     )
     script = f"echo 9000 >> {runs}; head -c 9000 /dev/zero"
-    jobs = [run_function(client, runs, 8_000), client.run_command(["sh", "-c", script], result="stdout")]
-    jobs.append(client.run_job("letters", {"path": str(runs), "size": 10_000}, path=[WORK]))
+    jobs = [run_function(client, runs, 8_000), client.command(["sh", "-c", script], result="stdout")]
+    jobs.append(client.start({"type": "letters", "config": {"path": str(runs), "size": 10_000}, "path": [WORK]}))
 
     for job in jobs:
         eventually(lambda job=job: b"waiting for room" in log_of(job), within_s=LONG_S)
         assert job.info().running
     full_store.unlink()
 
-    assert [len(next(job.results()).value) for job in jobs] == [8_000, 9_000, 10_000]
+    assert [len(next(job.results())) for job in jobs] == [8_000, 9_000, 10_000]
     assert sizes_in(runs) == [8_000, 9_000, 10_000]
 
 
-def log_of(job: tiflow.JobHandle) -> bytes:
+def log_of(job: tiflow.Job[Any]) -> bytes:
     with suppress(NotFound):  # it has not started
         return b"".join(chunk.data for chunk in job.logs())
     return b""
@@ -192,7 +194,7 @@ def test_results_do_not_wait_for_a_dead_master(new_cluster: NewCluster, tmp_path
 
     job = run_function(cluster.client(), tmp_path / "runs", 50_000)
 
-    assert job.wait(timeout_s=LONG_S / 2).state == "succeeded"
+    assert job.wait(timeout=LONG_S / 2).state == "succeeded"
     assert len(blobs_of(cluster, "e1", *cluster.masters)) == 2
 
 
@@ -221,5 +223,5 @@ def test_a_step_waits_for_its_second_machine(new_cluster: NewCluster, tmp_path: 
     eventually(lambda: (info := job.info()).ended_at_ms or "disk is broken" in str(info.waiting), within_s=LONG_S)
     broken.unlink()
 
-    assert job.result(timeout_s=LONG_S) == 70_000
+    assert job.result(timeout=LONG_S) == 70_000
     assert sizes_in(runs) == [70_000]

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
 import pytest
 
 import tiflow
@@ -54,7 +56,7 @@ class HeldJob:
         self.file = directory / "marks"
         self.gate = directory / "gate"
         item = [str(self.file), str(self.gate)]
-        self.handle = client.run_python("marks:hold_until", [item] * count, path=WORK, **options)
+        self.handle = start_map(client, "marks:hold_until", [item] * count, path=WORK, **options)
         eventually(lambda: len(spans(self.file)) == count)
 
     def executor_of_first_task(self) -> str:
@@ -66,7 +68,7 @@ class HeldJob:
     def finish(self) -> list[int]:
         """Let the tasks end, and check that no attempts overlapped. Return the last attempt of each task."""
         self.gate.touch()
-        attempts = [result.value for result in self.handle.results()]
+        attempts = list(self.handle.results())
         assert_no_task_ran_twice_at_once(self.file)
         return attempts
 
@@ -82,7 +84,7 @@ def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
 
     cluster.kill(cluster.wait_leader())
 
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
+    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
     cluster.wait_executors(2)
     assert job.finish() == [1, 1], "the running attempts were not restarted"
     assert set(spans(job.file)) == {(0, 1), (1, 1)}
@@ -129,7 +131,7 @@ def test_a_finished_task_is_not_repeated_if_the_agent_dies_before_the_leader_kno
 
     cluster.kill("e1")
     cluster.resume("m1")
-    eventually(lambda: {executor.state for executor in client.executors()} == {"gone"})
+    eventually(lambda: {executor.state for executor in client.admin.executors()} == {"gone"})
 
     assert job.finish() == [1]
     assert set(spans(job.file)) == {(0, 1)}
@@ -154,7 +156,7 @@ def test_a_finished_task_that_the_leader_does_not_know_is_reported_by_the_next_a
 def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=1)
     client = cluster.client()
-    (executor,) = client.executors()
+    (executor,) = client.admin.executors()
     cluster_id = cluster.status()["m1"].cluster_id
 
     def report(**hello: Any) -> str:
@@ -166,9 +168,9 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluste
         assert report(incarnation=incarnation, cluster_id=cluster_id) == "expired"
     assert report(incarnation=executor.incarnation, cluster_id="another").startswith("refused")
 
-    (after,) = client.executors()
+    (after,) = client.admin.executors()
     assert (after.state, after.incarnation) == ("alive", executor.incarnation)
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
+    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
 
 
 def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: NewCluster, tmp_path: Path):
@@ -177,7 +179,7 @@ def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: N
 
     job.handle.cancel()
 
-    assert job.handle.wait(timeout_s=60).state == "canceled"
+    assert job.handle.wait(timeout=60).state == "canceled"
 
 
 def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path: Path):
@@ -186,12 +188,12 @@ def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path
     running = HeldJob(client, tmp_path, count=2)
 
     cluster.signal("e1", signal.SIGTERM)
-    eventually(lambda: {e.name: e.state for e in client.executors()}["e1"] == "draining")
-    more = client.run_python("marks:echo", range(50), path=WORK)
+    eventually(lambda: {e.name: e.state for e in client.admin.executors()}["e1"] == "draining")
+    more = start_map(client, "marks:echo", range(50), path=WORK)
 
     assert {task.executor for task in more.tasks() if task.executor} <= {"e2"}
     assert running.finish() == [1, 1]
-    assert [result.value for result in more.results()] == list(range(50))
+    assert list(more.results()) == list(range(50))
     assert cluster.wait("e1") == 0
 
 
@@ -235,7 +237,7 @@ def test_a_leader_that_hangs_is_replaced_and_is_a_follower_when_it_resumes(new_c
     cluster.pause(old)
     old_leases_end_s = time.monotonic() + TTL_S
     cluster.wait_leader(other_than=old)
-    assert client.run_python("marks:echo", range(100), path=WORK).id
+    assert start_map(client, "marks:echo", range(100), path=WORK).id
     cluster.resume(old)
     eventually(lambda: marks.read(job.file)[-1]["at"] > old_leases_end_s, every_s=0.3)
 
@@ -247,8 +249,8 @@ def test_a_leader_that_hangs_is_replaced_and_is_a_follower_when_it_resumes(new_c
 def test_all_masters_killed_at_once_lose_nothing(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
     client, file = cluster.client(), tmp_path / "marks"
-    running = client.run_python("marks:hold", [[str(file), 1.5]] * 4, path=WORK)
-    finished = client.run_python("marks:echo", range(100), path=WORK)
+    running = start_map(client, "marks:hold", [[str(file), 1.5]] * 4, path=WORK)
+    finished = start_map(client, "marks:echo", range(100), path=WORK)
     eventually(lambda: len(spans(file)) >= 1)
 
     for name in cluster.masters:
@@ -257,8 +259,8 @@ def test_all_masters_killed_at_once_lose_nothing(new_cluster: NewCluster, tmp_pa
         cluster.restart(name)
     cluster.wait_leader()
 
-    assert [result.value for result in finished.results()] == list(range(100))
-    assert len([result for result in running.results() if result.ok]) == 4
+    assert list(finished.results()) == list(range(100))
+    assert len([result for result in running.results(details=True) if result.ok]) == 4
     assert_no_task_ran_twice_at_once(file)
 
 
@@ -266,29 +268,29 @@ def test_a_job_continues_while_one_process_after_the_other_is_killed(new_cluster
     cluster = new_cluster(master_config=CONFIG)
     client = cluster.client()
     gate = tmp_path / "gate"  # the last task waits for it, so that the job cannot end before the faults
-    job = client.run_python("marks:brief_or_gated", [None] * 599 + [str(gate)], path=WORK)
+    job = start_map(client, "marks:brief_or_gated", [None] * 599 + [str(gate)], path=WORK)
 
     for name in (cluster.wait_leader(), "e1"):
         eventually(lambda: job.info().running > 0)
         cluster.kill(name)
         cluster.restart(name)
     gate.touch()
-    results = list(job.results())
+    results = list(job.results(details=True))
 
     assert [result.index for result in results if result.ok] == list(range(600))
-    finishes = [index for ended in client.history(job.id) for index in range(ended.start, ended.stop)]
+    finishes = [index for ended in job_module.task_ends(client.job(job.id)) for index in range(ended.start, ended.stop)]
     assert sorted(finishes) == list(range(600))
 
 
 def test_lost_results_are_computed_again_on_another_executor(new_cluster: NewCluster):
     cluster = new_cluster(executors=1, master_config=CONFIG)
     client = cluster.client()
-    job = client.run_python("marks:big", [4_096] * 5, path=WORK)
-    job.wait(timeout_s=60)
+    job = start_map(client, "marks:big", [4_096] * 5, path=WORK)
+    job.wait(timeout=60)
 
     cluster.kill("e1")
     cluster.add_executor("e2")
-    values = [len(result.value) for result in job.results(rerun_lost=True)]
+    values = [len(result) for result in job.results(rerun_lost=True)]
 
     assert values == [4_096] * 5
 
@@ -296,15 +298,15 @@ def test_lost_results_are_computed_again_on_another_executor(new_cluster: NewClu
 def test_an_executor_that_stops_releases_tasks_that_have_not_started(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster()
     client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 0.5]] * 6, path=WORK)
+    job = start_map(client, "marks:hold", [[str(file), 0.5]] * 6, path=WORK)
     eventually(lambda: len(spans(file)) >= 2)
 
     assert cluster.kill("e1", signal.SIGTERM) == 0
-    results = list(job.results())
+    results = list(job.results(details=True))
 
     assert all(result.ok for result in results)
     assert_no_task_ran_twice_at_once(file)
-    assert {executor.name: executor.state for executor in client.executors()}["e1"] == "gone"
+    assert {executor.name: executor.state for executor in client.admin.executors()}["e1"] == "gone"
 
 
 def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_timeout(
@@ -321,8 +323,8 @@ def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_ti
 def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(new_cluster: NewCluster):
     cluster = new_cluster(executors=2, slots=1)
     client = cluster.client()
-    job = client.run_python("builtins:bytes", [1_000 + index for index in range(200)])
-    job.wait(timeout_s=60)
+    job = start_map(client, "builtins:bytes", [1_000 + index for index in range(200)])
+    job.wait(timeout=60)
     lost = {task.index for task in job.tasks(limit=200) if task.executor == "e1"}
     assert len(lost) > 1
 
@@ -334,9 +336,9 @@ def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(
     assert len(shown.stdout.splitlines()) == 200
     (line,) = shown.stderr.splitlines()
     assert line.startswith(f"results of job {job.id} were lost with executor ")
-    assert [event.kind for event in client.events(job.id)].count("ended") == 2
+    assert [event.kind for event in client.job(job.id).history().events].count("ended") == 2
     assert {task.index for task in job.tasks(limit=200) if task.attempt == 2} == lost
-    assert len(list(client.results(job.id))) == 200, "other readers get the new results"
+    assert len(list(client.job(job.id).results())) == 200, "other readers get the new results"
 
 
 def first_child(pid: int) -> int:
@@ -380,7 +382,7 @@ def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster
 
     assert cluster.addresses[to] in done.stdout
     assert cluster.wait_leader() == to
-    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
     unknown = cluster.cli("raft", "transfer", "m9")
     assert unknown.returncode == 2
     assert "m9" in unknown.stderr
@@ -389,8 +391,8 @@ def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster
 def test_every_master_takes_a_snapshot_and_can_restart_from_it(new_cluster: NewCluster):
     cluster = new_cluster()
     client = cluster.client()
-    job = client.run_python("marks:echo", range(1_000), path=WORK)
-    job.wait(timeout_s=60)
+    job = start_map(client, "marks:echo", range(1_000), path=WORK)
+    job.wait(timeout=60)
 
     cluster.cli("raft", "snapshot", check=True)
     eventually(lambda: all(status.snapshot_index > 0 for status in cluster.status().values()))
@@ -400,14 +402,14 @@ def test_every_master_takes_a_snapshot_and_can_restart_from_it(new_cluster: NewC
         cluster.restart(name)
     cluster.wait_leader()
 
-    assert [result.value for result in job.results()] == list(range(1_000))
+    assert list(job.results()) == list(range(1_000))
 
 
 def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewCluster):
     cluster = new_cluster(executors=1)
     client = cluster.client()
-    job = client.run_python("marks:echo", range(100), path=WORK)
-    job.wait(timeout_s=60)
+    job = start_map(client, "marks:echo", range(100), path=WORK)
+    job.wait(timeout=60)
     wiped = next(name for name in cluster.masters if name != cluster.wait_leader())
     cluster.cli("raft", "snapshot", check=True)
 
@@ -419,15 +421,15 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
         if name != wiped and name != cluster.leader():
             cluster.kill(name)
 
-    assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
-    assert [result.value for result in job.results()] == list(range(100))
+    assert client.command(["true"]).wait(timeout=60).state == "succeeded"
+    assert list(job.results()) == list(range(100))
 
 
 @pytest.mark.tier(1)
 def test_masters_are_restarted_one_by_one_under_load(new_cluster: NewCluster):
     cluster = new_cluster(master_config=CONFIG)
     client = cluster.client()
-    job = client.run_python("marks:slow", [0.02] * 500, path=WORK)
+    job = start_map(client, "marks:slow", [0.02] * 500, path=WORK)
 
     for name in cluster.masters:
         assert cluster.kill(name, signal.SIGTERM) == 0
@@ -435,7 +437,7 @@ def test_masters_are_restarted_one_by_one_under_load(new_cluster: NewCluster):
         eventually(lambda: len(cluster.status()) == 3)
         cluster.wait_leader()
 
-    results = list(job.results())
+    results = list(job.results(details=True))
     assert [result.value for result in results] == [None] * 500
     assert {result.attempt for result in results} == {1}
     assert all("Traceback" not in cluster.log(name) for name in cluster.masters)

@@ -17,14 +17,14 @@ def cancel_stubborn_job(cluster: Cluster, directory: Path, then: Callable[[], ob
     ready = Path(mkdtemp(dir=directory))
     ignores = Command(("sh", "-c", "trap '' TERM; : >\"$0\"; while :; do sleep 0.1; done", f"{ready}/{{index}}"))
     group = GroupSpec("main", ignores, count=2, grace_ms=int(grace_s * 1_000))
-    job = cluster.client().submit(JobSpec("", (group,)))
+    job = cluster.client().start(JobSpec("", (group,)))
     eventually(lambda: len(list(ready.iterdir())) == 2)
 
     began_s = time.monotonic()
     job.cancel()
     then()
 
-    assert job.wait(timeout_s=60).state == "canceled"
+    assert job.wait(timeout=60).state == "canceled"
     assert time.monotonic() - began_s > grace_s
 
 
@@ -48,20 +48,20 @@ def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewClust
     cluster = new_cluster(executors=1, master_config={"job-backoff": backoff})
     client = cluster.client()
     began_s = time.monotonic()
-    failing = client.run_command(["false"])
-    eventually(lambda: "failed" in [step.kind for step in client.story(failing.id).steps])
-    queued = client.run_command(["true"], selectors=["nowhere"], queue_timeout_s=2.5)
+    failing = client.command(["false"])
+    eventually(lambda: "failed" in [step.kind for step in client.job(failing.id).history().tasks])
+    queued = client.command(["true"], selectors=["nowhere"], queue_timeout_s=2.5)
     deadline_ms = queued.info().submitted_at_ms + 2_500
 
     cluster.kill(cluster.wait_leader())
 
     # The deadline of `later` is just after that of `queued`. A restarted timeout would reverse their order.
-    now_ms = client.run_command(["true"], selectors=["nowhere"]).info().submitted_at_ms
+    now_ms = client.command(["true"], selectors=["nowhere"]).info().submitted_at_ms
     left_ms = max(deadline_ms - now_ms, 0) + 50
-    later = client.run_command(["true"], selectors=["nowhere"], queue_timeout_s=left_ms / 1_000)
-    expired = queued.wait(timeout_s=60)
+    later = client.command(["true"], selectors=["nowhere"], queue_timeout_s=left_ms / 1_000)
+    expired = queued.wait(timeout=60)
     assert expired.error == "timed out after 2500 ms without a placed task (queue-timeout)"
-    assert expired.ended_at_ms <= later.wait(timeout_s=60).ended_at_ms
-    assert failing.wait(timeout_s=60).state == "failed"
+    assert expired.ended_at_ms <= later.wait(timeout=60).ended_at_ms
+    assert failing.wait(timeout=60).state == "failed"
     assert time.monotonic() - began_s > 3.0, "the backoff was not skipped"
-    assert next(failing.results(outcomes=True)).attempt == 2, "as [job-backoff] says"
+    assert next(failing.results(details=True)).attempt == 2, "as [job-backoff] says"

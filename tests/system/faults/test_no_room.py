@@ -7,6 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
+from typing import Any
 import pytest
 
 import tiflow
@@ -43,7 +46,7 @@ def workflows(log: Path) -> tuple[tiflow.Workflow, tiflow.Workflow]:
 
 
 def wait_for_reason(client: tiflow.Client, id: str, text: str) -> None:
-    eventually(lambda: any(one.cause == "room" and text in one.reason for one in client.explain(id)))
+    eventually(lambda: any(one.cause == "room" and text in one.reason for one in client.job(id).info().explanations))
 
 
 def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewCluster, tmp_path):
@@ -61,7 +64,7 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     for job in jobs.values():
         wait_for_reason(client, job.id, "has no room for")
 
-    assert client.run_command(["true"], project="other").wait().state == "succeeded"
+    assert client.command(["true"], project="other").wait().state == "succeeded"
     assert "no room: a value of a step" in cluster.cli("job", "get", jobs["call"].id).stdout
     eventually(lambda: "has no room for" in cluster.cli("status").stdout)
     jobs["gone"].cancel()
@@ -80,7 +83,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
     for name, quota in {**quotas, "victim": {}}.items():
         client.projects.set(name, **quota)
 
-    def start(job: tiflow.Workflow, project: str, *args: object) -> tiflow.JobHandle:
+    def start(job: tiflow.Workflow, project: str, *args: object) -> tiflow.Job[Any]:
         return submit(client, job.options(project=project), args, {})
 
     jobs = {
@@ -94,8 +97,8 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
 
     steps = client.projects.get("steps")
     assert steps.memory_quota_bytes == 512 << 10 < steps.memory_bytes < 576 << 10
-    with pytest.raises(tiflow.ResourceExhausted, match="tiflow project set steps --memory-max"):
-        client.run_command(["true"], project="steps")
+    with pytest.raises(tiflow.errors.ResourceExhausted, match="tiflow project set steps --memory-max"):
+        client.command(["true"], project="steps")
     assert start(export, "victim", "victim", 60_000, 3).result() == 180_000
     client.projects.set("steps", memory_max="2MiB")
     for name in ("tiny", "values", "jobs"):
@@ -108,7 +111,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
 def test_a_checkpoint_waits_for_room(new_cluster: NewCluster):
     client = new_cluster(masters=1, executors=0, master_config=CONFIG).client()
     client.projects.set("default", data_max="100KiB")
-    checkpoints = client.checkpoints(client.run_job("fake").id, attempt=1)
+    checkpoints = job_module.checkpoints(client.job(client.start({"type": "fake"}).id), attempt=1)
 
     with ThreadPoolExecutor() as threads:
         write = threads.submit(checkpoints.put, "state", bytes(200_000))
@@ -165,21 +168,21 @@ def test_old_results_give_way_to_new_work(new_cluster: NewCluster):
     jobs = []
 
     for size in range(300_000, 300_005):
-        jobs.append(client.run_python(bytes, [size]))
-        assert jobs[-1].wait(timeout_s=LONG_S / 3).state == "succeeded"
+        jobs.append(start_map(client, bytes, [size]))
+        assert jobs[-1].wait(timeout=LONG_S / 3).state == "succeeded"
 
     eventually(lambda: client.projects.get("default").data_bytes in range(600_000, 601_000))
-    assert [len(result.value) for job in jobs for result in job.results()] == list(range(300_000, 300_005))
+    assert [len(result.value) for job in jobs for result in job.results(details=True)] == list(range(300_000, 300_005))
 
 
 def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=0, master_config=CONFIG)
     (client := cluster.client()).projects.set("default", data_max="1MiB")
     blobs = (Blob(hashlib.sha256(bytes(2 * MIB)).hexdigest(), 2 * MIB),)
-    with suppress(tiflow.ResourceExhausted):  # only a new leader grants it
+    with suppress(tiflow.errors.ResourceExhausted):  # only a new leader grants it
         client._masters.call(api.KeepBlobs("a" * 32, "default", blobs, only_lease=True))
 
-    with pytest.raises(tiflow.ResourceExhausted, match="--data-max"):
+    with pytest.raises(tiflow.errors.ResourceExhausted, match="--data-max"):
         client._masters.call(api.KeepBlobs("a" * 32, "default", blobs))
 
 
@@ -201,13 +204,13 @@ scheduling_loop.LIMITS = replace(scheduling_loop.LIMITS, stalled_max=1)
         return size
 
     holder = submit(client, hold.options(), (), {})
-    eventually(lambda: any(one.signal for one in client.explain(holder.id)) and not holder.info().running, LONG_S)
+    eventually(lambda: any(one.signal for one in client.job(holder.id).info().explanations) and not holder.info().running, LONG_S)
     waiting = submit(client, export.options(), ("waits", 600_000), {})
     wait_for_reason(client, waiting.id, "--data-max")
-    wait_for_reason(client, client.run_command(["true"], selectors=["none"]).id, "wait for room")
+    wait_for_reason(client, client.command(["true"], selectors=["none"]).id, "wait for room")
     holder.signal("go")
 
-    assert [job.result(timeout_s=LONG_S / 3) for job in (holder, waiting)] == [600_000] * 2
+    assert [job.result(timeout=LONG_S / 3) for job in (holder, waiting)] == [600_000] * 2
 
 
 @pytest.fixture
@@ -224,19 +227,19 @@ def test_a_project_that_fills_an_executor_stops_only_itself(small_executor: Path
     client = cluster.client()
     client.projects.set("greedy")
     talk = ["sh", "-c", "head -c 1000000 /dev/zero; sleep 0.2"]
-    batch = client.run_python(bytes, [4 * MIB] * 9, project="greedy")
-    batch.wait(timeout_s=LONG_S)
-    waiting = client.run_command(talk, count=40, project="greedy")
+    batch = start_map(client, bytes, [4 * MIB] * 9, project="greedy")
+    batch.wait(timeout=LONG_S)
+    waiting = client.command(talk, count=40, project="greedy")
 
-    def waits(job: tiflow.JobHandle) -> bool:
-        return any("logs of project greedy" in one.reason for one in client.explain(job.id))
+    def waits(job: tiflow.Job[Any]) -> bool:
+        return any("logs of project greedy" in one.reason for one in client.job(job.id).info().explanations)
 
     eventually(lambda: waits(waiting) and "delete ended jobs" in cluster.cli("status").stdout, LONG_S)
-    assert client.run_command(talk).wait(timeout_s=LONG_S).state == "succeeded"
-    client.cancel(waiting.id)
+    assert client.command(talk).wait(timeout=LONG_S).state == "succeeded"
+    client.job(waiting.id).cancel()
     cluster.restart("e1")
     cluster.wait_executors(1, LONG_S)
-    late = client.run_command(["sleep", "0.2"], count=20, project="greedy")
+    late = client.command(["sleep", "0.2"], count=20, project="greedy")
     eventually(lambda: waits(late), LONG_S)
     batch.delete()
-    assert late.wait(timeout_s=LONG_S).state == "succeeded"
+    assert late.wait(timeout=LONG_S).state == "succeeded"

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -115,7 +116,7 @@ def test_the_pool_of_a_killed_client_ends(new_cluster: NewCluster, start_client:
     process.kill()
 
     client = cluster.client()
-    job = eventually(lambda: (found := client.get("orphan")).ended and found, within_s=30)
+    job = eventually(lambda: (found := client.job("orphan").info()).ended and found, within_s=30)
     assert job.state == "failed"
     assert "its client is gone: no request for 2000 ms" in job.error
     assert sorted(notes(tmp_path / "notes")) == ["0", "0-stopped", "1", "1-stopped"], "the other calls never ran"
@@ -127,7 +128,7 @@ def test_the_pool_of_a_client_that_was_paused_for_too_long_is_broken(
     cluster = new_cluster(masters=1, executors=1)
     process = start_client(cluster)
     process.send_signal(signal.SIGSTOP)
-    eventually(lambda: cluster.client().get("orphan").ended, within_s=30)
+    eventually(lambda: cluster.client().job("orphan").info().ended, within_s=30)
 
     process.send_signal(signal.SIGCONT)
 
@@ -154,7 +155,7 @@ def test_results_that_were_lost_with_their_host_are_computed_again(new_cluster: 
     delayed = DelayedClient(cluster)
     with delayed.client.executor() as pool:
         futures = [pool.submit(pooled.blob, size) for size in SIZES]
-        eventually(lambda: delayed.client.get(pool.id).succeeded == len(SIZES))
+        eventually(lambda: delayed.client.job(pool.id).info().succeeded == len(SIZES))
         assert kept_by(cluster, "e1")
 
         pool.shutdown(wait=False)
@@ -167,11 +168,11 @@ def test_results_that_were_lost_with_their_host_are_computed_again(new_cluster: 
 def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
     cluster = new_cluster(master_config=CONFIG)
     delayed = DelayedClient(cluster)
-    job = delayed.client.run_python("marks:big", [2_560] * 8, path=WORK, on_lost_result="fail")
+    job = start_map(delayed.client, "marks:big", [2_560] * 8, path=WORK, on_lost_result="fail")
     with delayed.client.executor(on_lost_result="fail") as pool:
         futures = [pool.submit(pooled.blob, size) for size in SIZES]
-        eventually(lambda: delayed.client.get(pool.id).succeeded == len(SIZES))
-        assert job.wait(timeout_s=LONG_S).state == "succeeded"
+        eventually(lambda: delayed.client.job(pool.id).info().succeeded == len(SIZES))
+        assert job.wait(timeout=LONG_S).state == "succeeded"
         assert kept_by(cluster, "e1")
 
         cluster.kill_host("e1")
@@ -179,26 +180,26 @@ def test_a_lost_result_can_fail_a_running_job(new_cluster: NewCluster):
         outcomes = [future.exception(LONG_S) for future in futures]
 
         assert any(isinstance(error, TaskFailed | BrokenPool) for error in outcomes)
-    results = list(job.results(outcomes=True))
+    results = list(job.results(details=True))
     lost = [result for result in results if result.state == "failed"]
     assert lost
     assert all("executor e1, which is away" in result.error for result in lost)
     assert job.info().state == "succeeded", "it had ended"
-    assert delayed.client.get(pool.id).state == "failed"
+    assert delayed.client.job(pool.id).info().state == "failed"
 
 
 def test_a_result_whose_file_is_missing_is_computed_again(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=1)
-    job = cluster.client().run_python("marks:big", [2_560, 2_560], path=WORK)
-    job.wait(timeout_s=LONG_S)
+    job = start_map(cluster.client(), "marks:big", [2_560, 2_560], path=WORK)
+    job.wait(timeout=LONG_S)
     for path in kept_by(cluster, "e1"):
         path.unlink()
 
     ended = job.info()
-    assert all("lost for good" in result.error for result in job.results(outcomes=True))
+    assert all("lost for good" in result.error for result in job.results(details=True))
     assert job.info() == ended
 
-    results = list(job.results(rerun_lost=True))
+    results = list(job.results(details=True, rerun_lost=True))
 
     assert [len(result.value) for result in results] == [2_560, 2_560]
     assert [result.attempt for result in results] == [2, 2]
@@ -212,13 +213,13 @@ def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their
     cluster = new_cluster(master_config=CONFIG | config, executor_config=config)
     delayed = DelayedClient(cluster)
     delayed.may_fetch.set()
-    job = delayed.client.run_python("marks:big", [2_560] * 6, path=WORK)
-    job.wait(timeout_s=LONG_S)
+    job = start_map(delayed.client, "marks:big", [2_560] * 6, path=WORK)
+    job.wait(timeout=LONG_S)
     assert len(files_under(store)) == 6
     assert not kept_by(cluster, "e1")
     cluster.kill_host("e1")
 
-    assert [(len(result.value), result.attempt) for result in job.results()] == [(2_560, 1)] * 6
+    assert [(len(result.value), result.attempt) for result in job.results(details=True)] == [(2_560, 1)] * 6
     with delayed.client.executor() as pool:
         assert [len(value) for value in pool.map(pooled.blob, SIZES)] == SIZES
     job.delete()
@@ -229,11 +230,11 @@ def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their
 def test_a_result_that_is_missing_in_the_shared_store_is_computed_again(new_cluster: NewCluster, tmp_path: Path):
     config = {"results": {"store": f"file://{tmp_path}/store"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config)
-    job = cluster.client().run_python("marks:big", [25_600], path=WORK)  # too large for the log
-    job.wait(timeout_s=LONG_S)
+    job = start_map(cluster.client(), "marks:big", [25_600], path=WORK)  # too large for the log
+    job.wait(timeout=LONG_S)
     shutil.rmtree(tmp_path / "store")
 
-    (result,) = job.results(rerun_lost=True)
+    (result,) = job.results(details=True, rerun_lost=True)
 
     assert (len(result.value), result.attempt) == (25_600, 2)
 
@@ -241,9 +242,9 @@ def test_a_result_that_is_missing_in_the_shared_store_is_computed_again(new_clus
 def test_results_are_deleted_with_their_job_even_on_executors_that_were_down(new_cluster: NewCluster):
     cluster = new_cluster(masters=1)
     client = cluster.client()
-    jobs = [client.run_python("marks:big", [2_560] * 4, path=WORK) for _ in range(2)]
+    jobs = [start_map(client, "marks:big", [2_560] * 4, path=WORK) for _ in range(2)]
     for job in jobs:
-        job.wait(timeout_s=LONG_S)
+        job.wait(timeout=LONG_S)
     assert kept_by(cluster, "e1")
     assert kept_by(cluster, "e2")
     cluster.kill("e2")
@@ -254,8 +255,8 @@ def test_results_are_deleted_with_their_job_even_on_executors_that_were_down(new
     eventually(lambda: {path.name for path in (cluster.data_dir("e1") / "results").iterdir()} <= stays)
     cluster.restart("e2")
     eventually(lambda: {path.name for path in (cluster.data_dir("e2") / "results").iterdir()} <= stays, within_s=20)
-    assert [len(result.value) for result in jobs[1].results()] == [2_560] * 4
-    list(client.run_python("marks:slow", [0.3] * 4, path=WORK).results())  # the restarted executor gets tasks, too
+    assert [len(result) for result in jobs[1].results()] == [2_560] * 4
+    list(start_map(client, "marks:slow", [0.3] * 4, path=WORK).results())  # the restarted executor gets tasks, too
 
 
 def test_a_pool_deletes_results_while_it_is_still_open(new_cluster: NewCluster):
@@ -267,7 +268,7 @@ def test_a_pool_deletes_results_while_it_is_still_open(new_cluster: NewCluster):
         eventually(lambda: len(kept_by(cluster, "e1")) < 3)
         job = pool.id
     with pytest.raises(NotFound):
-        cluster.client().get(job)
+        cluster.client().job(job).info()
     eventually(lambda: not list((cluster.data_dir("e1") / "results").iterdir()))
 
 

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
@@ -22,8 +23,8 @@ def scenario() -> None:
     config = {"keepalive-ttl": f"{5 * SLOWDOWN:g}s"}
     with Cluster(executors=1, slots=2, network=network, tls=True, master_config=config) as cluster:
         client, gate = cluster.client(), cluster.directory / "gate"
-        job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
-        (before,) = client.executors()
+        job = start_map(client, "marks:gated", [str(gate)], path=Path(marks.__file__).parent)
+        (before,) = client.admin.executors()
 
         def relayed() -> str:
             leader = cluster.wait_leader()  # a busy machine may elect another one
@@ -31,21 +32,21 @@ def scenario() -> None:
                 network.heal()
                 network.isolate(leader, ["e1"])
                 cut[:] = [leader]
-            return client.executors()[0].relay
+            return client.admin.executors()[0].relay
 
         cut: list[str] = []
         relay = eventually(relayed)
-        assert client.run_command(["true"], count=5).wait(timeout_s=30).state == "succeeded"
+        assert client.command(["true"], count=5).wait(timeout=30).state == "succeeded"
         assert f"caller=e1 relay={relay}" in cluster.log(cut[0]), "the leader learns the name in the certificate"
 
         cluster.kill(relay)
-        eventually(lambda: client.executors()[0].relay not in ("", relay))
+        eventually(lambda: client.admin.executors()[0].relay not in ("", relay))
 
         network.heal()
-        eventually(lambda: [(one.connected, one.relay) for one in client.executors()] == [(True, "")])
+        eventually(lambda: [(one.connected, one.relay) for one in client.admin.executors()] == [(True, "")])
         gate.touch()
-        assert job.wait(timeout_s=30).state == "succeeded"
-        assert client.executors()[0].incarnation == before.incarnation, "no lease was lost"
+        assert job.wait(timeout=30).state == "succeeded"
+        assert client.admin.executors()[0].incarnation == before.incarnation, "no lease was lost"
 
 
 if __name__ == "__main__":

@@ -30,9 +30,9 @@ def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Ca
     eventually(lambda: len(ran.read_text().splitlines()) >= seen + 2, within_s=30)
     client.schedules.pause("tick")
 
-    runs = client.list(schedule="tick")
+    runs = client.jobs(schedule="tick")
     ids = [run.id for run in reversed(runs)]
-    eventually(lambda: all(client.get(id).state == "succeeded" for id in ids), within_s=30)
+    eventually(lambda: all(client.job(id).info().state == "succeeded" for id in ids), within_s=30)
     assert sorted(ran.read_text().splitlines()) == sorted(ids)
     times = [datetime.strptime(id, "tick-%Y%m%dT%H%M%SZ").replace(tzinfo=UTC) for id in ids]
     assert times == [times[0] + timedelta(seconds=number) for number in range(len(times))]

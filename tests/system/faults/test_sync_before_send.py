@@ -173,12 +173,12 @@ def run(new_cluster: NewCluster, directory: Path, env: dict[str, str]) -> list[C
     cluster = new_cluster(executors=0, env=env, before=lambda name: traced(directory / f"{name}.trace"))
     client = cluster.client()
     for _ in range(10):
-        client.run_command(["true"])
+        client.command(["true"])
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.wait_leader(other_than=leader)
     for _ in range(10):
-        client.run_command(["true"])
+        client.command(["true"])
     cluster.stop()
     return [examine(directory / f"{name}.trace", cluster.addresses[name]) for name in cluster.masters]
 

@@ -33,7 +33,7 @@ queued.QueuedStream.drain = lambda self, _: waiting.set() or drain(self, 60)
 
 
 def runs_a_job(cluster: Cluster) -> bool:
-    return cluster.client().run_command(["true"]).wait(timeout_s=60).state == "succeeded"
+    return cluster.client().command(["true"]).wait(timeout=60).state == "succeeded"
 
 
 def test_a_full_disk_under_the_log_file_ends_no_process(new_cluster: NewCluster):

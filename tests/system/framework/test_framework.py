@@ -167,7 +167,7 @@ def test_a_paused_job_frees_its_slots_and_continues_from_its_checkpoints(shared:
 
         job.handle.pause()
         eventually(lambda: job.handle.info().state == "paused")
-        assert shared.client().run_command(["true"], count=5).wait(timeout_s=20).state == "succeeded"
+        assert shared.client().command(["true"], count=5).wait(timeout=20).state == "succeeded"
         job.change()
         job.handle.resume()
         eventually(lambda: set(job.attempts().values()) == {2} and job.all_run(), within_s=20)
@@ -185,7 +185,7 @@ def test_counts_are_exact_however_often_members_are_killed(shared: Cluster):
             running = eventually(lambda: [name for name, one in job.members().items() if one.state == "running"])
             job.kill_process(rng.choice(running))
             if number % 10 == 0:
-                job.handle.restart()
+                job.handle.retry()
                 job.wait_running(within_s=30)
                 job.assert_exact()
         assert sum(job.attempts().values()) > KILLS // 2, "some were killed twice before the leader noticed"
@@ -196,7 +196,7 @@ def test_a_canceled_job_continues_from_its_checkpoints(shared: Cluster):
         job.wait_running()
         job.assert_exact()
         job.handle.cancel()
-        assert job.handle.wait(timeout_s=30).state == "canceled"
+        assert job.handle.wait(timeout=30).state == "canceled"
         job.change()
         refused = shared.cli("job", "resume", job.handle.id)
         assert (refused.returncode, f"`tiflow job restart {job.handle.id}`" in refused.stderr) == (5, True)
@@ -216,9 +216,9 @@ def test_a_job_that_reaches_its_targets_returns_the_totals(shared: Cluster):
     with FakeJob(shared, **{"target-tick": 20, "target-count": 10, "tick-interval": "20ms"}) as job:
         job.change(10)
 
-        assert job.handle.wait(timeout_s=30).state == "succeeded"
+        assert job.handle.wait(timeout=30).state == "succeeded"
 
-        (result,) = [result for result in job.handle.results() if result.group == "master"]
+        (result,) = [result for result in job.handle.results(details=True) if result.group == "master"]
         assert result.value == {"workers": WORKERS, "ended": WORKERS, "tick": 20 * WORKERS, "count": 10 * WORKERS}
         assert {member.state for member in job.members().values()} == {"succeeded"}
         refused = shared.cli("job", "restart", job.handle.id)
@@ -232,7 +232,7 @@ def test_a_job_whose_source_was_restarted_fails_with_the_reason(shared: Cluster)
 
         job.restart_source()
 
-        assert job.handle.wait(timeout_s=30).state == "failed"
+        assert job.handle.wait(timeout=30).state == "failed"
         error = job.handle.info().error
         assert error.startswith("its job master failed: worker-")
         assert error.count("this source was restarted") == 1
@@ -260,7 +260,7 @@ def test_masters_serve_the_routes_and_metrics_of_a_job(shared: Cluster):
 
 
 def test_a_job_of_an_unknown_type_waits_and_the_reason_is_shown(shared: Cluster):
-    job = shared.client().run_job("nonsense", {}, id="n")
+    job = shared.client().start({"type": "nonsense", "config": {}}, id="n")
 
     text = eventually(lambda: shared.cli("job", "explain", job.id).stdout)
 

@@ -39,29 +39,29 @@ def test_a_job_file_is_run_and_its_members_are_shown(cluster: Cluster, tmp_path:
     info = json.loads(cluster.cli("job", "get", "fake", "--json", check=True).stdout)
     assert (info["type"], [one["name"] for one in info["members"]]) == ("fake", ["master", "worker-0", "worker-1"])
     assert [one["status"]["tick"] for one in info["members"]] == [10, 5, 5]
-    values = {(one.group, one.index): one.value["tick"] for one in cluster.client().results("fake")}
+    values = {(one.group, one.index): one.value["tick"] for one in cluster.client().job("fake").results(details=True)}
     assert values == {("master", 0): 10, ("worker-0", 0): 5, ("worker-1", 0): 5}
 
 
 def test_the_reason_why_a_job_waits_names_a_type_that_no_executor_knows(cluster: Cluster):
     client = cluster.client()
 
-    client.run_job("fakee", id="misspelt")
+    client.start({"type": "fakee"}, id="misspelt")
 
-    (reason,) = client.explain("misspelt")
+    (reason,) = client.job("misspelt").info().explanations
     assert reason.summary == "master: 1 of 1 tasks wait: needs job-type.fakee: 0 of 2 executors have it"
-    assert client.cancel("misspelt").state == "canceled"
+    assert client.job("misspelt").cancel().state == "canceled"
 
 
 def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_its_workers(cluster: Cluster):
     client = cluster.client()
-    job = client.run_job("fake", {"worker-count": 2, "tick-interval": "50ms"}, id="fake")
+    job = client.start({"type": "fake", "config": {"worker-count": 2, "tick-interval": "50ms"}}, id="fake")
 
     def states() -> list[str]:
-        return [member.state for member in client.get("fake").members]
+        return [member.state for member in client.job("fake").info().members]
 
     def ticks() -> int:
-        return min(member.status.get("tick", 0) for member in client.get("fake").members)
+        return min(member.status.get("tick", 0) for member in client.job("fake").info().members)
 
     eventually(lambda: ticks() > 0, within_s=20)
     assert states() == ["running"] * 3
@@ -74,11 +74,11 @@ def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_
 
     eventually(lambda: ticks() > before, within_s=20)
     assert states() == ["running"] * 3
-    assert [member.attempt for member in client.get("fake").members] == [2] * 3
+    assert [member.attempt for member in client.job("fake").info().members] == [2] * 3
     with pytest.raises(FailedPrecondition, match="only its job master can start and stop its workers"):
         client._masters.call(CancelTasks(uid=job.uid, group="worker", start=0, stop=2, force=True))
     job.cancel()
-    assert job.wait(timeout_s=20).state == "canceled"
+    assert job.wait(timeout=20).state == "canceled"
 
 
 def test_workers_ask_each_other_across_executors_and_end_with_their_job_master(new_cluster: NewCluster):
@@ -88,8 +88,8 @@ def test_workers_ask_each_other_across_executors_and_end_with_their_job_master(n
     cluster.add_executor("e2", labels={"zone": "b"})
     cluster.wait_executors(2)
 
-    job = cluster.client().run_job("relay")
+    job = cluster.client().start({"type": "relay"})
 
     for ordered in (True, False):  # the server is stopped with the job master, which is not a failure
-        results = {result.group: result.value for result in job.results(ordered=ordered)}
+        results = {result.group: result.value for result in job.results(details=True, ordered=ordered)}
         assert results == {"master": {"is_correct": True, "server": "e1"}, "client": True}

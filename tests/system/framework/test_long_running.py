@@ -43,7 +43,7 @@ def test_an_update_with_certificates_changes_only_what_differs(new_cluster: NewC
         cluster.kill(cluster.wait_leader())
         eventually(lambda: job.attempts() == {"master": 3, "worker-0": 2, "worker-1": 2})
         job.assert_exact()
-        events = [(one.by, one.message) for one in cluster.client().events(job.handle.id) if one.kind == "updated"]
+        events = [(one.by, one.message) for one in cluster.client().job(job.handle.id).history().events if one.kind == "updated"]
         assert events == [("ops", "config.worker-count"), ("ops", "config.worker-count, backoff-max")]
 
 
@@ -65,9 +65,9 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
         job.handle = client.job("new")
         job.assert_exact()
         job.handle.cancel()
-        eventually(lambda: client.cluster_status().archived == 1, within_s=30)
-        assert {member.state for member in client.get("new").members} == {"canceled"}
-        assert client.restart("new").uid == job.handle.uid
+        eventually(lambda: client.admin.cluster_status().archived == 1, within_s=30)
+        assert {member.state for member in client.job("new").info().members} == {"canceled"}
+        assert client.job("new").retry().uid == job.handle.uid
         eventually(lambda: job.attempts()["master"] == 2)
         job.assert_exact()
 
@@ -76,7 +76,7 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
 def test_stuck_workers_are_shown_and_replaced(new_cluster: NewCluster):
     types = {"job-types": {"hanging": "tests.support.work.hanging:Hanging"}}
     cluster = new_cluster(masters=1, executors=1, slots=6, executor_config=types)
-    job, stuck = cluster.client().run_job("hanging", path=[REPOSITORY]), {}
+    job, stuck = cluster.client().start({"type": "hanging", "path": [REPOSITORY]}), {}
 
     def finished() -> bool:
         info = job.info()
@@ -130,7 +130,7 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
     server = url.rpartition("/")[0]
     config = {"source": f"{server}/shop", "target": f"{server}/shop_copy", "table": "orders"}
     retry = tiflow.RetryPolicy(backoff_s=0.1, backoff_max_s=0.1)
-    job = cluster.client().run_job("mirror", config, path=[MIRROR], retry=retry)
+    job = cluster.client().start({"type": "mirror", "config": config, "path": [MIRROR]}, retry=retry)
 
     def change() -> None:
         sql(f"UPDATE shop.orders SET amount = amount + 1 WHERE id IN {tuple(rng.sample(range(100_000), 50))}")
@@ -153,7 +153,7 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
         return True
 
     eventually(lambda: sql("SELECT 1 FROM shop_copy.orders LIMIT 1"), within_s=30)
-    with pytest.raises(tiflow.InvalidArgument, match="table: cannot change"):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="table: cannot change"):
         job.update(config | {"table": "other"})
     for number in range(KILLS):
         eventually(kill_one_at_work, within_s=30, every_s=0.1)
@@ -163,11 +163,11 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
     assert job.info().state == "running"
 
     job.update(config | {"target": "nonsense"})
-    assert job.wait(timeout_s=30 * SLOWDOWN).state == "failed"
+    assert job.wait(timeout=30 * SLOWDOWN).state == "failed"
     change()
     assert job.update(config).unchecked
     assert [one.name for one in job.info().members] == ["master"], "no worker may start with the old config"
     began_s = time.monotonic()
-    job.restart()
+    job.retry()
     eventually(equal, within_s=60, every_s=0.2)
     print(f"{KILLS} kills; the failed job had caught up after {time.monotonic() - began_s:.1f} s")

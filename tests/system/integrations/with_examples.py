@@ -178,10 +178,10 @@ def test_the_http_server_answers_while_a_task_runs(master_addrs: str, popen: Cal
     eventually(lambda: get(1), retry=(httpx.ConnectError,))
     with ThreadPoolExecutor() as threads, tiflow.connect(master_addrs) as client:
         slow = threads.submit(get, 999_999_999)
-        pool = eventually(lambda: next((job for job in client.list() if job.running), None))
+        pool = eventually(lambda: next((job for job in client.jobs() if job.running), None))
         assert get(100).json() == {"primes": 25}
         assert not slow.done()
-        client.cancel(pool.id)
+        client.job(pool.id).cancel()
         assert slow.result().status_code == 503
     assert get(10).json() == {"primes": 4}
     server.terminate()

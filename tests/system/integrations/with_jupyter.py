@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from typing import Any
 import pytest
 from jupyter_client.manager import start_new_kernel
 
@@ -139,7 +140,7 @@ def test_cells_redefine_tasks_their_helpers_and_classes(notebook: Notebook):
 
 
 def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebook: Notebook, cluster: Cluster):
-    notebook.run("future = gated.submit('1'); job = cluster.run_command(['sleep', '600'])")
+    notebook.run("future = gated.submit('1'); job = cluster.command(['sleep', '600'])")
     cluster.signal("m1", signal.SIGSTOP)
     try:
         job, future, connection = map(notebook.run, ("job", "future", "cluster"))
@@ -156,5 +157,5 @@ def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebo
     notebook.run("job.cancel(); cluster.close(cancel=True)")
     eventually(lambda: notebook.run("updaters()") == "0")
     notebook.run("tiflow.client.display.notebook.SILENCE_S_MAX = 0")
-    gone = notebook.run("tiflow.JobHandle(tiflow.connect('127.0.0.1:1', timeout=0.1), 'gone', 1)")
+    gone = notebook.run("tiflow.Job[Any](tiflow.connect('127.0.0.1:1', timeout=0.1), 'gone', 1)")
     notebook.wait_for(gone, "^job gone\nUnavailable: .*\nno longer updated")

@@ -38,7 +38,7 @@ def test_a_flow_runs_on_the_cluster_and_prefect_knows_its_tasks(
         "error": "KeyError('on purpose')",
     }
     with tiflow.connect(master_addrs) as client:
-        assert [job.id for job in client.list() if not job.ended] == []
+        assert [job.id for job in client.jobs() if not job.ended] == []
 
     def read(kind: str) -> list[dict]:
         return httpx.post(f"{prefect_settings['PREFECT_API_URL']}/{kind}/filter", json={kind: flow_run}).json()

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -35,13 +36,13 @@ def http(cluster: Cluster) -> Http:
 def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster, http: Http):
     items = [f"{index} {'x' * 180}" if index % 2 else "1" for index in range(2_400)]
     with cluster.client() as client:
-        job = client.run_python("builtins:int", items=items, retry=RetryPolicy(attempts=1))
+        job = start_map(client, "builtins:int", items, retry=RetryPolicy(attempts=1))
         job.wait()
-        assert not client.story(job.id, group="main", index=1).steps
-        (attempt,) = client.attempts(job.id, 1).attempts
+        assert not client.job(job.id).history(group="main", index=1).tasks
+        (attempt,) = client.job(job.id).history(1, attempts=True).attempts
         assert (attempt.outcome, attempt.reason[:10], attempt.exit_code) == ("failed", "ValueError", None)
-        assert all(task.executor and task.duration_ms is not None for task in client.tasks(job.id))
-        assert [one.count for one in client.errors(job.id).errors] == [1_200], "the last 200 errors are cut"
+        assert all(task.executor and task.duration_ms is not None for task in client.job(job.id).tasks())
+        assert [one.count for one in client.job(job.id).info(details=True).errors.errors] == [1_200], "the last 200 errors are cut"
     shown = cluster.cli("job", "tasks", job.id, "--state", "failed", "--start", "2", "--limit", "600", check=True)
     assert [int(line.split()[1]) for line in shown.stdout.splitlines()[1:]] == list(range(3, 1_202, 2))
     assert shown.stderr == "for more tasks: --start 1202\n"
@@ -59,10 +60,8 @@ def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster
 def test_a_worker_that_exits_leaves_the_last_line_of_its_own_task(cluster: Cluster):
     write, exit = "__import__('os').write(2, b'no license')", "__import__('os')._exit(3)"
     with cluster.client() as client:
-        job = client.run_python(
-            "builtins:eval", items=[write, write, exit, f"{write}, {exit}"], retry=RetryPolicy(attempts=1)
-        )
-        errors = [one.error for one in job.results(outcomes=True) if not one.ok]
+        job = start_map(client, "builtins:eval", [write, write, exit, f"{write}, {exit}"], retry=RetryPolicy(attempts=1))
+        errors = [one.error for one in job.results(details=True) if not one.ok]
     assert errors == ["worker ended with exit code 3", "worker ended with exit code 3: no license"]
 
 

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+from tests.support.calls import steps_of
+from typing import Any
 import pytest
 
 import tiflow
@@ -100,7 +102,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def wait_until_suspended(job: tiflow.JobHandle, at: str) -> None:
+def wait_until_suspended(job: tiflow.Job[Any], at: str) -> None:
     eventually(lambda: any(at in reason for reason in job.info().waiting))
 
 
@@ -126,7 +128,7 @@ def test_a_waiting_job_keeps_its_code_and_a_new_one_gets_the_new_code(cluster: C
         job.signal("go")
 
     assert (old.result(), new.result()) == (("old",) * 3, ("new",) * 3)
-    versions = [job.labels["version"] for job in client.list(labels={"function": name})]
+    versions = [job.labels["version"] for job in client.jobs(labels={"function": name})]
     assert versions == [client.schedules.get(name).version, first["version"]]
 
 
@@ -177,7 +179,7 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
 
     assert len(client.deploy(tick.options(cron="@daily"), dry_run=True).schedule.times_ms) == 5
     assert client.deploy(tick.options(cron="* * * * * *", overlap="allow")).previous == ""
-    assert client.result(eventually(lambda: client.schedules.get("tick").runs)[0].id) == "tock"
+    assert client.job(eventually(lambda: client.schedules.get("tick").runs)[0].id).result() == "tock"
     client.schedules.pause("tick")
     schedule = client.deploy(tick).schedule
     assert (schedule.paused, schedule.cron, schedule.overlap) == (True, "", "skip")
@@ -219,11 +221,11 @@ def test_schedules_of_job_files_are_left_alone(cluster: Cluster):
 
     def backup() -> None: ...
 
-    with pytest.raises(tiflow.AlreadyExists, match="is not a deployed job"):
+    with pytest.raises(tiflow.errors.AlreadyExists, match="is not a deployed job"):
         client.deploy(tiflow.workflow(backup))
-    with pytest.raises(tiflow.FailedPrecondition, match="schedule trigger"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="schedule trigger"):
         client.function("backup").start()
-    with pytest.raises(tiflow.InvalidArgument, match="cron"):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="cron"):
         client.schedules.update("backup", cron="")
 
 
@@ -246,7 +248,7 @@ def test_a_sleep_is_no_waiting_time_in_the_metrics(cluster: Cluster):
     client, before_s = cluster.client(), waited_s()
     job = client.function(client.deploy(nap).name).start()
     job.result()
-    info = client.wait(job.id)
+    info = client.job(job.id).wait()
 
     awake_ms = info.ended_at_ms - info.submitted_at_ms - 1_000
     assert round((waited_s() - before_s) * 1_000) <= awake_ms
@@ -260,17 +262,17 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
     with ThreadPoolExecutor() as threads:
         followed = threads.submit(cluster.cli, "job", "logs", id, "-f")
         wait_until_suspended(job, "signal approved")
-        overview = client.overview()
+        overview = client.admin.overview()
         assert (overview.tasks_waiting, overview.problems, job.info().error) == (0, (), "")
         stuck = client.function("stuck").start()  # it is younger, and the overview looks at only one job
-        eventually(lambda: any("gpu=1" in one.reason for one in client.overview().problems))
+        eventually(lambda: any("gpu=1" in one.reason for one in client.admin.overview().problems))
         stuck.cancel()
         for _ in range(2):
             http("POST", f"jobs/{id}/signal", {"name": "later"}, idempotency_key="one")
         cluster.cli("job", "signal", id, "approved", '{"by": "ada"}', check=True)
         wait_until_suspended(job, "job mail-ada")
 
-        assert [(one.kind, one.name, one.state, one.preview, one.error) for one in job.steps().steps] == [
+        assert [(one.kind, one.name, one.state, one.preview, one.error) for one in steps_of(job).steps] == [
             ("call", "charge", "succeeded", "4.5", ""),
             ("call", "check", "failed", "", "ValueError: no stock"),
             ("signal", "approved", "succeeded", '{"by":"ada"}', ""),
@@ -281,11 +283,11 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
         wait_until_suspended(client.job("mail-ada"), "signal sent")
         shown = cluster.cli("job", "get", "mail-ada").stdout
         assert re.search(rf"parent: +{id}\n.*signal +sent +waiting .*times out in", shown, re.DOTALL)
-        client.signal("mail-ada", "sent")
+        client.job("mail-ada").signal("sent")
         assert job.wait().state == "succeeded"
 
     output = "charging\n[check-2/0] checking\ncharging\n"
     assert followed.result().stdout == cluster.cli("job", "logs", id).stdout == output
     (line,) = http("GET", f"jobs/{id}/results").splitlines()
     assert json.loads(line)["value"] == [["book"], {"express": True}]
-    assert [step.state for step in stuck.steps().steps] == ["canceled"]
+    assert [step.state for step in steps_of(stuck).steps] == ["canceled"]

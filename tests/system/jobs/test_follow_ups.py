@@ -81,7 +81,7 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
         cluster.restart(name)
     receiver.status = 200
 
-    assert client.wait(follow_up, timeout_s=60).state == "succeeded"
+    assert client.job(follow_up).wait(timeout=60).state == "succeeded"
     status, event = receiver.posts[-1]
     error = "task load/0: exit code 1: the database is down"
     assert (status, [one for _, one in receiver.posts]) == (200, [event] * len(receiver.posts))
@@ -122,13 +122,13 @@ def test_secrets_commands_and_jobs_follow_a_job(
         after = {on = "failure"}
     """)
 
-    first = client.submit(tiflow.load_job(tmp_path / "first.toml", id="first"))
+    first = client.start(tiflow.load_job(tmp_path / "first.toml", id="first"))
     command = ["sh", "-c", 'echo "$TIFLOW_EVENT" > "$0"', tmp_path / "event.json"]
-    stuck = client.run_command(["true"], selectors=["gpu"], queue_timeout_s=0.01, on_failure=command)
+    stuck = client.command(["true"], selectors=["gpu"], queue_timeout_s=0.01, on_failure=command)
 
-    assert [result.group for result in first.results()] == ["main"]
+    assert [result.group for result in first.results(details=True)] == ["main"]
     second = client.job(first.info().follow_up.id)
-    assert [result.value.strip() for result in second.results()] == [
+    assert [result.strip() for result in second.results()] == [
         "sent with the first job: Job first has finished"
     ]
     eventually(lambda: second.info().follow_up.state == "succeeded")

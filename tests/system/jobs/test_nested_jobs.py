@@ -23,8 +23,8 @@ def test_recursive_calls_finish_with_a_quota_of_one_slot_and_under_a_new_leader(
     try:
         with client.executor() as pool:
             whole = pool.submit(tree, 2)
-            eventually(lambda: len(client.list(state="running")) > 2)
-            client.transfer_leadership()
+            eventually(lambda: len(client.jobs(state="running")) > 2)
+            client.admin.transfer_leadership()
             assert whole.result(LONG_S) == 7
     finally:
         client.projects.set("default", slots=0)
@@ -39,9 +39,9 @@ def test_calls_that_are_queued_behind_a_waiting_call_run_elsewhere(cluster: Clus
 
 def test_commands_can_wait_for_jobs_like_calls(cluster: Cluster):
     script = (
-        "import os, tiflow; print(tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).run_command(['true']).wait(%s))"
+        "import os, tiflow; print(tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).command(['true']).wait(%s))"
     )
     client = cluster.client()
     for how in ("", "timeout_s=60"):
-        job = client.run_command([sys.executable, "-c", script % how], count=2)
-        assert job.wait(timeout_s=LONG_S).succeeded == 2
+        job = client.command([sys.executable, "-c", script % how], count=2)
+        assert job.wait(timeout=LONG_S).succeeded == 2

@@ -4,6 +4,7 @@ import signal
 from collections import Counter
 from pathlib import Path
 
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -32,9 +33,7 @@ def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, 
 
     # half of the tasks end at the first gate, one on each executor; each result is too large for the log
     jobs = [
-        client.run_python(
-            "marks:gated_once", [[str(log), str(tmp_path / gate), index] for index in range(MOST)], path=WORK
-        )
+        start_map(client, "marks:gated_once", [[str(log), str(tmp_path / gate), index] for index in range(MOST)], path=WORK)
         for gate in ("first", "second")
     ]
     eventually(lambda: wanted(cluster, follower) == MOST)
@@ -56,7 +55,7 @@ def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, 
     assert {cluster.wait(name) for name in names} == {0}
 
     for job in jobs:
-        assert [result.value for result in job.results()] == [str(index) * 1_000 for index in range(MOST)]
+        assert list(job.results()) == [str(index) * 1_000 for index in range(MOST)]
     assert Counter(mark["attempt"] for mark in marks.read(log)) == {1: 2 * MOST}
 
     for name in cluster.masters:
@@ -79,12 +78,12 @@ def test_a_draining_executor_waits_for_a_leader_to_report_its_last_task(new_clus
         patches={"e1": SHORT_HANDOVER},
     )
     client, gate, log = cluster.client(), tmp_path / "gate", tmp_path / "log"
-    job = client.run_command(
+    job = client.command(
         ["sh", "-c", f"echo start >>{log}; until [ -e {gate} ]; do sleep 0.02; done; echo end >>{log}"]
     )
     if lease_expires:  # only a running task makes an executor give up its lease
-        other = client.run_command(["sleep", "600"])
-        eventually(lambda: client.tasks(other.id)[0].state == "running")
+        other = client.command(["sleep", "600"])
+        eventually(lambda: client.job(other.id).tasks()[0].state == "running")
     eventually(log.exists)
     cluster.signal("e1", signal.SIGTERM)
     eventually(lambda: "executor_draining" in cluster.log("e1"))
@@ -95,4 +94,4 @@ def test_a_draining_executor_waits_for_a_leader_to_report_its_last_task(new_clus
     cluster.restart("m1")
 
     assert cluster.wait("e1") == 0
-    assert job.wait(timeout_s=60).state == "succeeded"
+    assert job.wait(timeout=60).state == "succeeded"

@@ -11,7 +11,7 @@ from tests.support.ports import free_ports
 from tiflow.cli.main import main
 
 
-def found(diagnosis: tiflow.Diagnosis, check: str) -> set[tuple[str, str]]:
+def found(diagnosis: tiflow.types.Diagnosis, check: str) -> set[tuple[str, str]]:
     """Return the status of a check for each master and executor, or for another kind."""
     findings = (one for one in diagnosis.findings if one.check == check)
     return {(name, one.status) for one in findings for name in one.names or [one.kind]}
@@ -34,7 +34,7 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     token = client.tokens.create("ann", "viewer")
     client.secrets.put("default/key", "planted-secret")
     leak = ["sh", "-c", "echo $OF_JOB $OF_EXECUTOR >&2; exit 3", "planted-argument"]
-    job = client.run_command(
+    job = client.command(
         leak,
         env={"OF_JOB": "planted-env"},
         retry=tiflow.RetryPolicy(attempts=1),
@@ -44,10 +44,10 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     assert "planted-env" in eventually(lambda: (info := job.info()).ended and info.error)
     everything = {(name, "ok") for name in ("m1", "m2", "m3", "e1", "e2")}
 
-    def diagnose(client: tiflow.Client, answered: set[tuple[str, str]]) -> tiflow.Diagnosis:
+    def diagnose(client: tiflow.Client, answered: set[tuple[str, str]]) -> tiflow.types.Diagnosis:
         """Repeat it if a process was too slow, on a busy machine."""
         return eventually(
-            lambda: found(one := client.diagnose(bundle=str(bundle)), "open-files") == answered and one, 30
+            lambda: found(one := client.admin.diagnose(bundle=str(bundle)), "open-files") == answered and one, 30
         )
 
     for name, value in cluster.client_environment().items():
@@ -69,14 +69,14 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
         secret = token.split("_")[2]  # the token ends with the fingerprint of the CA, which is public
         assert secret not in "".join(unpack(bundle).values())
     with tiflow.connect(cluster.master_addrs, token=token[:-4] + "zzzz", ca_path=cluster.tls.ca_path) as stranger:
-        assert {status for _, status in found(stranger.diagnose(), "credentials")} == {"fail"}
+        assert {status for _, status in found(stranger.admin.diagnose(), "credentials")} == {"fail"}
 
     for name in ("m1", "m2", "e2"):
         cluster.kill_host(name)
     diagnosis = diagnose(client, {("e1", "ok"), ("m3", "ok")})
     assert found(diagnosis, "quorum") == {("cluster", "fail")}
     assert sorted(status for _, status in found(diagnosis, "peers")) == ["fail", "fail"]
-    assert "executor_started" in client.executor_log("e1")
+    assert "executor_started" in client.admin.executor_log("e1")
 
     cluster.kill_host("e1")
     cluster.kill("m3")
@@ -99,7 +99,7 @@ def test_invalid_settings_of_the_client_are_a_finding(tmp_path: Path, capsys):
 def test_executors_are_shown_selected_and_drained(new_cluster):
     cluster: Cluster = new_cluster(masters=1, executors=2, executor_config={"labels": {"zone": "eu"}})
     client = cluster.client()
-    job = client.run_command(["sleep", "600"], id="long")
+    job = client.command(["sleep", "600"], id="long")
     name = eventually(lambda: job.tasks()[0].executor)
     other = "e1" if name == "e2" else "e2"
 
@@ -114,11 +114,11 @@ def test_executors_are_shown_selected_and_drained(new_cluster):
     assert run("drain", "--label", "zone=eu", "--dry-run").count("would be drained") == 2
     for wrong, code in ((["-l", "zone=us"], 3), (["-l", ""], 2), ([], 2), ([name, "-l", "zone=eu"], 2)):
         assert cluster.cli("executor", "drain", *wrong).returncode == code
-    assert not any(one.drain for one in client.executors())
+    assert not any(one.drain for one in client.admin.executors())
     run("drain", other)
     assert run("list", "--state", "drained,gone", "-l", "zone=eu", "-q") == f"{other}\n"
     drained = json.loads(run("drain", name, other, "--deadline", "0s", "--wait", "--json"))
     assert [one["state"] for one in drained] == ["drained", "drained"]
     assert run("undrain", "-l", "zone=eu", "-q") == "e1\ne2\n"
-    assert len(client.executors(state="alive")) == 2
+    assert len(client.admin.executors(state="alive")) == 2
     job.cancel()

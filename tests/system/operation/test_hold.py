@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from signal import SIGTERM
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.fake_job import FakeJob
 from tests.support.work import marks
@@ -22,11 +23,11 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
     held = one.cli("cluster", "hold", "10m", "--new-masters", three.master_addrs, "--json", check=True)
     assert 500 < json.loads(held.stdout)["left_s"] <= 600
     file, gate = tmp_path / "marks", tmp_path / "gate"
-    one.client().run_python("marks:gated", [str(gate)], path=WORK, id="ends")
-    one.client().run_python("marks:hold", [[str(file), 600]], path=WORK)
+    start_map(one.client(), "marks:gated", [str(gate)], path=WORK, id="ends")
+    start_map(one.client(), "marks:hold", [[str(file), 600]], path=WORK)
     with FakeJob(one, **{"worker-count": 1}) as job:
         job.assert_exact()
-        (before,) = one.client().executors()
+        (before,) = one.client().admin.executors()
 
         one.kill("m1", SIGTERM)
         stopped_s = time.monotonic()
@@ -38,15 +39,15 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
 
         client = three.client()
         job.handle = client.job(job.handle.id)
-        assert client.wait("ends", timeout_s=60).state == "succeeded"
+        assert client.job("ends").wait(timeout=60).state == "succeeded"
         job.assert_exact()
         assert job.attempts() == {"master": 1, "worker-0": 1}
-        assert client.executors()[0].incarnation == before.incarnation
+        assert client.admin.executors()[0].incarnation == before.incarnation
         assert len({mark["pid"] for mark in marks.read(file)}) == 1
         assert "executors keep their tasks" in three.cli("cluster", "status").stdout
 
     one.kill("e1")  # its crash report does not wait for the hold
-    eventually(lambda: client.executors()[0].state != "alive")
+    eventually(lambda: client.admin.executors()[0].state != "alive")
 
 
 def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
@@ -55,10 +56,10 @@ def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
     """The executor is told a wrong address of the new master. It runs its task until its lease ends."""
     foreign = new_cluster(masters=1, executors=0)
     old, file, hold_s = new_cluster(masters=1, executors=1, master_config=CONFIG), tmp_path / "marks", 8
-    old.client().run_python("marks:hold", [[str(file), 600]], path=WORK)
+    start_map(old.client(), "marks:hold", [[str(file), 600]], path=WORK)
     eventually(lambda: marks.read(file))
     began_s = time.monotonic()
-    assert not old.client().hold(hold_s, new_masters=foreign.master_addrs).unconfirmed
+    assert not old.client().admin.hold(hold_s, new_masters=foreign.master_addrs).unconfirmed
     old.kill("m1")
     killed_s = time.monotonic()
 
@@ -66,11 +67,11 @@ def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
     move(old, new, ["m1"])
     started_s = time.monotonic()
     new_cluster(prepared=new).add_executor("e2")
-    assert "e1" in new.client().cluster_status().hold.unconfirmed
+    assert "e1" in new.client().admin.cluster_status().hold.unconfirmed
 
     moved_s = eventually(lambda: [one["at"] for one in marks.read(file) if one["attempt"] > 1], 30, 0.3)[0]
     assert began_s + TTL_S < max(one["at"] for one in marks.read(file) if one["attempt"] == 1) < moved_s
     assert moved_s > started_s + hold_s - (killed_s - began_s), "time without a leader is not counted"
-    assert new.client().cluster_status().hold is None
+    assert new.client().admin.cluster_status().hold is None
     assert old.wait_exit("e1") == 5, "the other cluster refuses it"
     new.kill_host("e2")

@@ -18,12 +18,12 @@ def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_p
         cluster.wait_executors(COUNT)
         client, marks = cluster.client(), tmp_path / "marks"
         script = f"exec 9> {tmp_path}/lock; (flock -n 9 && echo start || echo twice) >> {marks}; exec sleep 600"
-        client.run_command(["true"], count=COUNT, id="endless")
-        eventually(lambda: all(one.running for one in client.executors()))
-        job = client.run_command(["sh", "-c", script], selectors=["real"])
+        client.command(["true"], count=COUNT, id="endless")
+        eventually(lambda: all(one.running for one in client.admin.executors()))
+        job = client.command(["sh", "-c", script], selectors=["real"])
         cluster.add_executor("e1", labels={"real": "yes"})
         eventually(marks.exists)
-        before = {(one.name, one.incarnation) for one in client.executors() if one.name != "e1"}
+        before = {(one.name, one.incarnation) for one in client.admin.executors() if one.name != "e1"}
 
         cluster.pause("e1")  # its task runs until the guardian sees the end of the lease
         cluster.kill(cluster.wait_leader())
@@ -31,5 +31,5 @@ def test_after_an_election_tasks_continue_and_none_runs_twice(new_cluster, tmp_p
 
         eventually(lambda: len(marks.read_text().split()) > 1, within_s=30)
         assert marks.read_text().split() == ["start", "start"]
-        assert before < {(one.name, one.incarnation) for one in client.executors() if one.running}
+        assert before < {(one.name, one.incarnation) for one in client.admin.executors() if one.running}
         job.cancel()

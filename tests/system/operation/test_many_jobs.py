@@ -48,17 +48,17 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
     config = {"keepalive-ttl": "60s", "metadata": {"retention": "1h"}}
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config=config)
     client = cluster.client(timeout=120)
-    client.run_command(["false"], id="failed", retries_max=0).wait()
-    client.run_command(["true"], id="ended").wait()
-    client.submit(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
+    client.command(["false"], id="failed", retries_max=0).wait()
+    client.command(["true"], id="ended").wait()
+    client.start(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
     for id in ("waiting", "fill"):
-        client.submit(JobSpec(id, (NOWHERE,)))
+        client.start(JobSpec(id, (NOWHERE,)))
     steps_s: dict[str, dict[int, float]] = defaultdict(dict)  # by name and round
 
     def measured(name: str, work: Callable[[], Any]) -> Any:
         probe.take(cluster.directory / "step")
         reply = work()
-        client.get("failed")  # the probe records a step in the next one
+        client.job("failed").info()  # the probe records a step in the next one
         steps_s[name][round] = max(steps_s[name].get(round, 0), probe.take(cluster.directory / "step"))
         return reply
 
@@ -84,7 +84,7 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
             manage,
         ):
             requests(ask)
-        measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
+        measured("a job runs", lambda: client.command(["true"], priority=99).wait())
         best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
         if max(best_s.values()) <= step_s_max:  # on a busy machine, even CPU times have outliers
             break

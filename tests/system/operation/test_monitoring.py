@@ -69,9 +69,9 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     cluster = new_cluster(executors=1, slots=2, patches=patches, metadata_url=f"sqlite:///{tmp_path}/db", **configs)
     client, http = cluster.client(), cluster.http_addresses
     client._masters.call(api.CreateToken(*parse(TOKEN), "prometheus", "metrics"))
-    client.run_command(["true"], count=5, id="done").wait()
-    client.delete("done")
-    client.run_command(["true"], count=3, selectors=["nowhere"])
+    client.command(["true"], count=5, id="done").wait()
+    client.job("done").delete()
+    client.command(["true"], count=3, selectors=["nowhere"])
 
     # each event and each gauge is reported once
     eventually(lambda: total(cluster, 'placement_refusals_total{filter="selector"}'))
@@ -95,7 +95,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     eventually(lambda: metrics(http[old])["revision"] >= revision)
     assert metrics(http[old])[SUCCEEDED] == 0
     assert total(cluster, "raft_leader_changes_total") >= 2
-    client.raft_snapshot()
+    client.admin.raft_snapshot()
     eventually(lambda: check_names(scrape(http[cluster.wait_leader()]), scrape(executor)) or 1)
 
     # the last follower never sees another term

@@ -9,6 +9,6 @@ def test_a_cluster_forms_although_its_machines_have_a_proxy(new_cluster: Callabl
     unreachable = "http://127.0.0.1:1"
     cluster = new_cluster(masters=3, executors=1, env={"https_proxy": unreachable, "no_proxy": ""})
 
-    job = cluster.client().run_command(["printenv", "https_proxy"], result="stdout")
+    job = cluster.client().command(["printenv", "https_proxy"], result="stdout")
 
-    assert [result.value for result in job.results()] == [f"{unreachable}\n"]
+    assert list(job.results()) == [f"{unreachable}\n"]

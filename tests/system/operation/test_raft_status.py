@@ -12,7 +12,7 @@ from tiflow.views.records import MasterInfo
 def seen_by(cluster: Cluster, name: str) -> dict[str, MasterInfo]:
     """Return name → status of all masters, as one master reports them."""
     with tiflow.connect(cluster.addresses[name]) as client:
-        masters = client.raft_status()
+        masters = client.admin.raft_status()
     by_address = {address: name for name, address in cluster.addresses.items()}
     return {by_address[master.address]: master for master in masters}
 

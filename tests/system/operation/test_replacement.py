@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -42,8 +43,8 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
 
     def accepts(token: str) -> bool:
         with tiflow.connect(cluster.addresses["m1"], ca_path=cluster.tls.ca_path, token=token) as caller:
-            with suppress(tiflow.Unauthenticated):
-                return caller.whoami().role == "admin"
+            with suppress(tiflow.errors.Unauthenticated):
+                return caller.admin.whoami().role == "admin"
             return False
 
     for name in cluster.masters:
@@ -51,10 +52,10 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         argv[argv.index("--peers") + 1] = peers()
     with cluster:
         client, gate = cluster.client(timeout=30 * SLOWDOWN), cluster.directory / "gate"
-        job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
+        job = start_map(client, "marks:gated", [str(gate)], path=Path(marks.__file__).parent)
         old_token, old_peers, old_address = cluster.admin_token("m3"), peers(), cluster.addresses["m3"]
-        eventually(lambda: accepts(old_token) and client.get(job.id).state == "running")
-        (before,) = client.executors()
+        eventually(lambda: accepts(old_token) and client.job(job.id).info().state == "running")
+        (before,) = client.admin.executors()
         cluster.kill("m3")
         old_disk = cluster.data_dir("m3").rename(cluster.directory / "old")
 
@@ -68,8 +69,8 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
             assert accepts(old_token), "nothing is final yet"
             restart(cluster, name, peers=peers())
             cluster.wait_leader()
-            assert client.run_command(["true"]).wait(timeout_s=30 * SLOWDOWN).state == "succeeded"
-        eventually(lambda: all(can_vote(one) and not one.missing for one in client.raft_status()), within_s=30)
+            assert client.command(["true"]).wait(timeout=30 * SLOWDOWN).state == "succeeded"
+        eventually(lambda: all(can_vote(one) and not one.missing for one in client.admin.raft_status()), within_s=30)
         eventually(lambda: accepts(cluster.admin_token("m3")) and not accepts(old_token))
 
         # The old machine comes back, and m2 gets its old settings again. They would be a majority of the old list.
@@ -88,11 +89,11 @@ def test_a_dead_master_is_replaced_at_another_address_while_a_task_runs(entry):
         cluster.wait_leader()
         cluster.kill("m1")
         gate.touch()
-        assert client.wait(job.id, timeout_s=30 * SLOWDOWN).state == "succeeded", (
+        assert client.job(job.id).wait(timeout=30 * SLOWDOWN).state == "succeeded", (
             "the new master is half of a majority"
         )
-        assert client.tasks(job.id)[0].attempt == 1
-        assert client.executors()[0].incarnation == before.incarnation, "no lease was lost"
+        assert client.job(job.id).tasks()[0].attempt == 1
+        assert client.admin.executors()[0].incarnation == before.incarnation, "no lease was lost"
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="network namespaces need root")
@@ -107,13 +108,13 @@ def scenario() -> None:
     config = {"keepalive-ttl": f"{8 * SLOWDOWN:g}s"}
     with Cluster(executors=1, slots=2, network=named, master_config=config) as cluster:
         client, gate = cluster.client(timeout=30 * SLOWDOWN), cluster.directory / "gate"
-        job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
+        job = start_map(client, "marks:gated", [str(gate)], path=Path(marks.__file__).parent)
         name = cluster.wait_leader()
         only_there = tiflow.connect(cluster.addresses[name], timeout=30 * SLOWDOWN)
-        (before,) = only_there.executors()
+        (before,) = only_there.admin.executors()
 
         def works() -> bool:
-            return client.run_command(["true"]).wait(timeout_s=30 * SLOWDOWN).state == "succeeded"
+            return client.command(["true"]).wait(timeout=30 * SLOWDOWN).state == "succeeded"
 
         assert works()
         network.unplug(name)  # first, so that no connection is closed
@@ -124,17 +125,17 @@ def scenario() -> None:
         assert works()
 
         eventually(lambda: "raft_member_caught_up" in cluster.log(name), within_s=30)
-        eventually(lambda: all(one.reachable and not one.learner for one in client.raft_status()), within_s=30)
+        eventually(lambda: all(one.reachable and not one.learner for one in client.admin.raft_status()), within_s=30)
         assert "may_vote=false" in cluster.log(name), "it joined as a learner"
-        eventually(lambda: client.transfer_leadership(name), retry=(tiflow.Unavailable,))
+        eventually(lambda: client.admin.transfer_leadership(name), retry=(tiflow.errors.Unavailable,))
         second = next(other for other in cluster.masters if other != name)
         network.unplug(second)
         cluster.kill(second)
 
         gate.touch()
-        assert only_there.wait(job.id, timeout_s=30 * SLOWDOWN).state == "succeeded"
+        assert only_there.job(job.id).wait(timeout=30 * SLOWDOWN).state == "succeeded"
         assert works()
-        assert only_there.executors()[0].incarnation == before.incarnation, "no lease was lost"
+        assert only_there.admin.executors()[0].incarnation == before.incarnation, "no lease was lost"
         only_there.close()
 
 

@@ -5,6 +5,7 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.master.archive import backup
 from tiflow.sched.state.commands import FORMAT
@@ -36,24 +37,24 @@ def format_of(cluster: Cluster, name: str) -> int:
 
 def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tmp_path: Path):
     one = new_cluster(masters=1, executors=1)
-    ended = one.client().run_python("operator:neg", KEPT, id="ended")
+    ended = start_map(one.client(), "operator:neg", KEPT, id="ended")
     assert ended.wait(timeout_s=20).state == "succeeded"
-    waiting = one.client().run_command(["sleep", "600"], count=3, id="waiting")
-    one.client().pause("waiting")
-    before = one.client().get("waiting")
+    waiting = one.client().command(["sleep", "600"], count=3, id="waiting")
+    one.client().job("waiting").pause()
+    before = one.client().job("waiting").info()
     stop_all(one)
 
     three = Cluster(masters=3, executors=0)
     move(one, three, ["m1"])
     with three:
         client = three.client()
-        assert [result.value for result in client.results("ended", ordered=True)] == [-i for i in KEPT]
-        after = client.get("waiting")
+        assert list(client.job("ended").results(ordered=True)) == [-i for i in KEPT]
+        after = client.job("waiting").info()
         assert (after.uid, after.state in ("pausing", "paused")) == (before.uid, True)
         three.add_executor("e9")
         three.kill(three.wait_leader())
-        assert client.run_command(["true"]).wait(timeout_s=20).state == "succeeded"
-        assert waiting.uid == client.cancel("waiting").uid
+        assert client.command(["true"]).wait(timeout=20).state == "succeeded"
+        assert waiting.uid == client.job("waiting").cancel().uid
 
 
 def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]):
@@ -62,21 +63,21 @@ def test_three_masters_move_to_new_addresses(new_cluster: Callable[..., Cluster]
     behind = next(name for name in old.masters if name != leader)
     old.kill(behind)
     for number in range(20):
-        old.client().run_command(["true"], id=f"job-{number}")
+        old.client().command(["true"], id=f"job-{number}")
     stop_all(old, signal.SIGKILL)
     ahead = next(name for name in old.masters if name not in (leader, behind))
 
     new = Cluster(masters=3, executors=1)
     move(old, new, [behind, ahead])
     with new:
-        jobs = {f"job-{number}": new.client().wait(f"job-{number}", timeout_s=30).state for number in range(20)}
+        jobs = {f"job-{number}": new.client().job(f"job-{number}").wait(timeout=30).state for number in range(20)}
         assert set(jobs.values()) == {"succeeded"}
         assert all(status.term > 1 for status in new.status().values())
 
 
 def test_a_backup_of_a_minority_is_restored_only_with_allow_loss(new_cluster: Callable[..., Cluster], tmp_path: Path):
     old = new_cluster(masters=3, executors=0)
-    old.client().run_command(["true"], id="j")
+    old.client().command(["true"], id="j")
     eventually(lambda: len({status.applied_index for status in old.status().values()}) == 1)
     stop_all(old, signal.SIGKILL)
     file = str(tmp_path / "backup")
@@ -104,20 +105,20 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
         script = f"echo >>{tmp_path}/runs; echo {name} >&2; touch {name}.txt; yes {name} | head -300"
         client = cluster.client()
         jobs = [
-            client.run_command(["sh", "-c", script], id=f"{name}-{number}", outputs=["*.txt"], result="stdout")
+            client.command(["sh", "-c", script], id=f"{name}-{number}", outputs=["*.txt"], result="stdout")
             for number in range(count)
         ]
         if not cluster.running("e1"):
             cluster.restart("e1")
-        return {job.id: job.wait(timeout_s=30).uid for job in jobs}
+        return {job.id: job.wait(timeout=30).uid for job in jobs}
 
     def check(*jobs: str) -> None:
         client, runs = cluster.client(), (tmp_path / "runs").read_text()
         for job in jobs:
             name = job.partition("-")[0]
-            assert [file.name for file in client.files(job)] == [f"{name}.txt"]
-            assert b"".join(part.data for part in client.logs(job, stream="stderr")) == f"{name}\n".encode()
-            assert [result.value.split()[0] for result in client.results(job)] == [name]
+            assert [file.name for file in client.job(job).files()] == [f"{name}.txt"]
+            assert b"".join(part.data for part in client.job(job).logs(stream="stderr")) == f"{name}\n".encode()
+            assert [result.split()[0] for result in client.job(job).results()] == [name]
         assert (tmp_path / "runs").read_text() == runs
 
     def replace_master(old: str, prepare: Callable[[], object]) -> None:
@@ -140,7 +141,7 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
         assert set(own.values()) & set(later.values())
         check(*own, *(saved if prepare is restore else ()))
     for job in own:
-        cluster.client().delete(job)
+        cluster.client().job(job).delete()
     eventually(lambda: not any(path.name.isdigit() for path in cluster.data_dir("e1").glob("results/*")))
 
     replace_master("empty", lambda: (tmp_path / "before-first").rename(master))
@@ -149,8 +150,8 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
 
 def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=3, executors=1)
-    job = cluster.client().run_python("operator:neg", KEPT, id="before")
-    job.wait(timeout_s=20)
+    job = start_map(cluster.client(), "operator:neg", KEPT, id="before")
+    job.wait(timeout=20)
     dead = cluster.wait_leader()
     cluster.kill(dead)
     shutil.rmtree(cluster.data_dir(dead))
@@ -166,8 +167,8 @@ def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Clu
     eventually(caught_up, within_s=20)
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader(within_s=20)
-    assert [result.value for result in cluster.client().results("before", ordered=True)] == [-i for i in KEPT]
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+    assert list(cluster.client().job("before").results(ordered=True)) == [-i for i in KEPT]
+    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
 
 
 def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[..., Cluster]):
@@ -177,7 +178,7 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
         cluster.kill(name, signal.SIGTERM)
         cluster.restart(name)
         cluster.wait_leader()
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
     eventually(lambda: [format_of(cluster, name) for name in cluster.masters] == [FORMAT] * 3, retry=(OSError,))
 
     cluster.patch("m3", NEWER)
@@ -190,4 +191,4 @@ def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[
     cluster.restart("m3")
     assert cluster.wait_exit("m3") == 5
     assert "upgrade it" in cluster.log("m3")
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"

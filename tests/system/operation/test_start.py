@@ -161,12 +161,12 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
     url = mysql.create_database("cluster")
     cluster = new_cluster(metadata_url=url)
     client = cluster.client()
-    good = client.run_command(["true"], count=5, id="good")
-    bad = client.run_command(["false"], count=1, id="bad")
-    client.cancel("bad")
-    good.wait(timeout_s=20)
+    good = client.command(["true"], count=5, id="good")
+    bad = client.command(["false"], count=1, id="bad")
+    client.job("bad").cancel()
+    good.wait(timeout=20)
     cluster.kill(cluster.wait_leader())
-    bad.wait(timeout_s=20)
+    bad.wait(timeout=20)
     engine = sa.create_engine(url)
 
     def rows() -> dict[str, tuple[str, int, int]]:
@@ -182,7 +182,7 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
 def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, metadata_url="mysql+pymysql://tiflow:hunter2@127.0.0.1:1/tiflow")
 
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=20).state == "succeeded"
 
     eventually(lambda: "metadata_unavailable" in cluster.log("m1"))
     assert "hunter2" not in cluster.log("m1")

@@ -22,7 +22,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     addresses = ",".join(cluster.addresses[name] for name in (first, second, third))
     for address in cluster.addresses.values():  # a master learns the names of the others when it asks them
         with tiflow.connect(address) as one:
-            one.raft_status()
+            one.admin.raft_status()
     with (tmp_path / "events").open("w") as file:
         argv = [sys.executable, "-m", "tiflow", "events", "-f", "--json", "--master-addrs", addresses]
         popen(argv, stdout=file, env=os.environ | {"TIFLOW_TOKEN": cluster.admin_token()})
@@ -42,7 +42,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
 
     shows("status", 0, "healthy", f"{first} leader", "1 alive")
     shows("raft status", 0, "a majority needs any 2 of the 3 masters")
-    client.run_command(["sh", "-c", "echo no file >&2; exit 3"], id="a", retry=tiflow.RetryPolicy(attempts=1)).wait()
+    client.command(["sh", "-c", "echo no file >&2; exit 3"], id="a", retry=tiflow.RetryPolicy(attempts=1)).wait()
     shows("status", 0, "needs attention", "job a failed", "tiflow job errors a")
     shows("events --job a", 0, "submitted 1 task;", "failed exit code 3: no file")
     eventually(lambda: "a failed" in followed("job"))
@@ -51,7 +51,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     leader = cluster.wait_leader(other_than=first)
     shows("status", 0, f"master {first} is down; a majority needs {second} and {third}", f"{leader} leader")
     with tiflow.connect([cluster.addresses[second], cluster.addresses[third]]) as others:
-        others.run_command(["true"], id="b", selectors=["gpu=1"]).cancel()
+        others.command(["true"], id="b", selectors=["gpu=1"]).cancel()
     eventually(lambda: "b canceled" in followed("job"))
 
     cluster.kill(first)  # a follower by now
@@ -88,19 +88,19 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     assert error.endswith(waits.removeprefix("waiting for a leader"))
     assert "--stale" in error
     client._masters.stale_address = cluster.addresses[last]
-    with pytest.raises(tiflow.Unavailable):  # only the methods that show the state
+    with pytest.raises(tiflow.errors.Unavailable):  # only the methods that show the state
         client._masters.call(api.ListTokens(), timeout_s=0.2)
     client._masters.stale_address = ""
     shows("events", 0, "job b submitted", f"leader {leader} lost")
     eventually(lambda: f"{leader} lost" in followed("leader"))
 
     cluster.kill(last)
-    with pytest.raises(tiflow.Unavailable, match="no master answered"):
-        cluster.client(timeout=0.2).overview()
+    with pytest.raises(tiflow.errors.Unavailable, match="no master answered"):
+        cluster.client(timeout=0.2).admin.overview()
     cluster.restart(last)
     shows("status", 1, f"Last known state, from {last}")
     cluster.restart(leader)
-    client.run_command(["true"], id="c", selectors=["gpu=1"])
+    client.command(["true"], id="c", selectors=["gpu=1"])
     eventually(lambda: "c submitted" in followed("job"))
 
     changes = {"a": "submitted started failed", "b": "submitted canceling canceled", "c": "submitted"}
@@ -115,7 +115,7 @@ def test_a_reader_learns_that_events_are_missing(new_cluster: Callable[..., Clus
     behind = EventReader(client._masters, "", 0)
     assert list(behind.read(follow=False)) == []
     for number in range(6):
-        client.run_command(["true"], id=f"j{number}")
+        client.command(["true"], id=f"j{number}")
 
     assert [event.name or event.change for event in behind.read(follow=False)] == ["reset", "j2", "j3", "j4", "j5"]
 
@@ -123,6 +123,6 @@ def test_a_reader_learns_that_events_are_missing(new_cluster: Callable[..., Clus
 def test_without_a_master_the_default_address_suggests_tiflow_dev(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tiflow.rpc.to_masters.DEFAULT_ADDRESS", "127.0.0.1:1")
     for address in ("127.0.0.1:1", "127.0.0.1:2"):
-        with tiflow.connect(address, timeout=0.1) as client, pytest.raises(tiflow.Unavailable) as error:
-            next(client.cluster_events(follow=True))
+        with tiflow.connect(address, timeout=0.1) as client, pytest.raises(tiflow.errors.Unavailable) as error:
+            next(client.admin.cluster_events(follow=True))
         assert ("tiflow dev" in str(error.value)) == (address == "127.0.0.1:1")

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+from tests.support.calls import start_map
+from typing import Any
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
@@ -53,7 +55,7 @@ def attribute(trace: dict[str, Span], name: str) -> object:
     return next(one.value.ListFields()[0][1] for one in trace["task"].attributes if one.key == f"tiflow.{name}")
 
 
-def traceparent(job: tiflow.JobHandle, attempt: int = 1) -> str:
+def traceparent(job: tiflow.Job[Any], attempt: int = 1) -> str:
     return next(job.logs(attempt=attempt, follow=True)).data.decode()
 
 
@@ -66,7 +68,7 @@ def test_a_trace_has_the_steps_and_the_outcome_of_an_attempt(receiver: Receiver,
     cluster = start(new_cluster, receiver, 1)
     client = cluster.client()
     script = "echo $TRACEPARENT; sleep 0.1; [ $TIFLOW_ATTEMPT = 2 ] || exit 3"
-    job = client.run_command(["sh", "-c", script], retry=tiflow.RetryPolicy(backoff_s=0.01))
+    job = client.command(["sh", "-c", script], retry=tiflow.RetryPolicy(backoff_s=0.01))
     job.wait()
     first, second = (receiver.trace(traceparent(job, attempt)) for attempt in (1, 2))
     assert (list(first), list(second)) == ([*STEPS, "task"], [*STEPS[3:], "task"])
@@ -77,7 +79,7 @@ def test_a_trace_has_the_steps_and_the_outcome_of_an_attempt(receiver: Receiver,
     assert "exit code 3" in first["task"].status.message
     assert [attribute(second, name) for name in ("job", "attempt", "outcome")] == [job.id, 2, "succeeded"]
 
-    lost = traceparent(client.run_command(["sh", "-c", "echo $TRACEPARENT; exec sleep 1000"]))
+    lost = traceparent(client.command(["sh", "-c", "echo $TRACEPARENT; exec sleep 1000"]))
     cluster.kill("e1")
     assert attribute(receiver.trace(lost), "outcome") == "lost"
 
@@ -85,7 +87,7 @@ def test_a_trace_has_the_steps_and_the_outcome_of_an_attempt(receiver: Receiver,
 def test_a_share_is_sampled_at_a_limited_rate(receiver: Receiver, new_cluster: Callable[..., Cluster]):
     client = start(new_cluster, receiver, 0.5).client()
     began_s = time.monotonic()
-    results = client.run_python("os:getenv", ["TRACEPARENT"] * 5_000).results()
+    results = start_map(client, "os:getenv", ["TRACEPARENT"] * 5_000).results(details=True)
     sampled = {result.index: result.value for result in results if result.value is not None}
     assert 50 <= len(sampled) <= 100 * (time.monotonic() - began_s + 1)
     assert 15 < sum(index < 100 for index in sampled) < 85

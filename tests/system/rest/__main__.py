@@ -27,7 +27,7 @@ def main(options: list[str]) -> int:
         failed |= subprocess.call([*TOOL, VALIDATOR, document])
         leader = cluster.wait_leader()
         client, spec = cluster.client(), JobSpec("example", (GroupSpec("main", Command(("true",)), 300),))
-        client.submit(spec)
+        client.start(spec)
         client.schedules.create("example", spec, "0 0 29 2 *")
         for name in (leader, min(set(cluster.masters) - {leader})):
             url = f"http://{cluster.http_addresses[name]}/openapi.json"

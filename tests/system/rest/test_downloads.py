@@ -8,6 +8,7 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPResponse
 
 import grpc
+from tests.support.calls import start_map
 import pytest
 
 from bench.web.relay import growth_mb
@@ -44,7 +45,7 @@ def get(cluster: Cluster, path: str, status: int = 200, **headers: str) -> bytes
 
 def test_logs_are_followed_resumed_and_read_in_ranges(cluster, tmp_path):
     os.mkfifo(gate := tmp_path / "gate")
-    job = cluster.client().run_command(["sh", "-c", rf"printf 'one \303'; cat {gate}; echo error >&2"])
+    job = cluster.client().command(["sh", "-c", rf"printf 'one \303'; cat {gate}; echo error >&2"])
     path = f"jobs/{job.id}/logs"
     with begin(cluster, f"{path}?follow=true", **SSE) as events, begin(cluster, f"{path}?follow=true") as text:
         assert next(line for line in events if line.startswith(b"id")) == b"id: 1-4-\n"
@@ -67,7 +68,7 @@ def test_logs_are_followed_resumed_and_read_in_ranges(cluster, tmp_path):
 
 
 def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
-    job = cluster.client().run_command(["head", "-c", "30M", "/dev/zero"])
+    job = cluster.client().command(["head", "-c", "30M", "/dev/zero"])
     job.wait()
 
     def download() -> int:
@@ -81,12 +82,12 @@ def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
 def test_a_client_that_reaches_the_executor_reads_directly(cluster, monkeypatch):
     monkeypatch.setattr("tiflow.rpc.routes.PROBE_WAIT_S", 30)
     monkeypatch.delattr(api, "ReadExecutor")
-    assert [result.value for result in cluster.client().run_python("builtins:bytes", [999]).results()] == [bytes(999)]
+    assert list(start_map(cluster.client(), "builtins:bytes", [999]).results()) == [bytes(999)]
 
 
 def test_only_reads_are_relayed_and_only_to_the_registered_executor(cluster):
     client = cluster.client()
-    (executor,) = client.executors()
+    (executor,) = client.admin.executors()
     with pytest.raises(InvalidArgument, match="is not relayed"):
         next(client._masters.stream(lambda: api.ReadExecutor(executor.uid, "ReadItems")))
     with pytest.raises(Unavailable, match="is gone"):
@@ -101,7 +102,7 @@ def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
     cluster.add_executor("leaves", labels={"leaves": "yes"})
     items = ["print('hi')", "'x' * 999", "(1, 2)", "b'x'", "'x' * 2**21", "[0] * 60000", "1 / 0"]
     client = cluster.client()
-    client.run_python("builtins:eval", items, id="values", selectors=["leaves"], retries_max=0)
+    start_map(client, "builtins:eval", items, id="values", selectors=["leaves"], retries_max=0)
 
     def lines(query: str = "") -> list[dict]:
         return [json.loads(line) for line in get(cluster, f"jobs/values/results?{query}").splitlines()]

@@ -47,7 +47,7 @@ def target(cluster: Cluster, attacker: Tls, tmp_path: Path) -> Iterator[Target]:
     with ExitStack() as stack:
         opener = stack.enter_context(gate.open("r+b", buffering=0))
         client = stack.enter_context(cluster.client())
-        job = client.run_command(["sh", "-c", f"echo start >> {marks}; read line < {gate}; echo end >> {marks}"])
+        job = client.command(["sh", "-c", f"echo start >> {marks}; read line < {gate}; echo end >> {marks}"])
         eventually(marks.exists)
         target = Target(cluster, attacker, stack)
         term, logged = cluster.status()[target.leader].term, len(cluster.log("e1"))
@@ -56,7 +56,7 @@ def target(cluster: Cluster, attacker: Tls, tmp_path: Path) -> Iterator[Target]:
 
         opener.write(b"\n")
         assert not cluster.crashed(), cluster.tails()
-        assert job.wait(timeout_s=TIMEOUT_S).state == "succeeded"
+        assert job.wait(timeout=TIMEOUT_S).state == "succeeded"
         assert marks.read_text().split() == ["start", "end"]
         assert {status.term for status in cluster.status().values()} == {term}, cluster.tails()
         assert "lease_lost" not in cluster.log("e1")[logged:]

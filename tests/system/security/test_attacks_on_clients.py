@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster, channel_of, eventually
@@ -44,9 +45,9 @@ def test_a_url_that_a_task_reports_is_not_opened(target: Cluster):
     Path(target.directory, "private").write_bytes(data)
     urls = [f"file://{target.directory}/{path}" for path in ("private", "store/../private")]
     locations = [[len(data), hashlib.sha256(data).hexdigest(), url] for url in urls]
-    job = target.client().run_python("evil:point_to", locations, path=target.directory)
+    job = start_map(target.client(), "evil:point_to", locations, path=target.directory)
 
-    results = list(job.results(outcomes=True))
+    results = list(job.results(details=True))
 
     assert [result.value for result in results] == [None, None]
     assert all("does not match results.store" in result.error for result in results)
@@ -60,8 +61,8 @@ def test_commands_escape_the_text_of_tasks_and_executors(
         return "".join(capsys.readouterr())
 
     client = target.client()
-    job = client.run_python("evil:fail", [ESCAPES], path=target.directory, id="x", retry=RetryPolicy(attempts=1))
-    job.wait(timeout_s=60)
+    job = start_map(client, "evil:fail", [ESCAPES], path=target.directory, id="x", retry=RetryPolicy(attempts=1))
+    job.wait(timeout=60)
     commands = [f"job {name} x" for name in ("get", "events", "tasks", "results", "wait", "explain")]
     commands = ["executor list", "cluster status", "status", "events", "job list", *commands]
     messages: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()

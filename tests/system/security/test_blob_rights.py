@@ -61,7 +61,7 @@ def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
         assert callers.walk(proof, callers.follower, bodies) == dict.fromkeys(bodies, code)
     assert blue._masters.call(api.FindBlobs("blue", (blob,))).holders == ((),), "knowing its SHA-256 is not enough"
 
-    for_job = red._masters.call(api.GetTicket(red.run_command(["true"]).uid, route.holder))
+    for_job = red._masters.call(api.GetTicket(red.command(["true"]).uid, route.holder))
     assert at_executor(callers, route, api.ReadBlobs(route.holder, "blue", (own_blob,))) == "OK"
     assert at_executor(callers, route, read) == "PERMISSION_DENIED"
     assert at_executor(callers, Route(route.holder, route.address, for_job), read) == "PERMISSION_DENIED"
@@ -83,7 +83,7 @@ def test_a_holder_takes_only_expected_blobs_with_the_right_content(callers: Call
 
 
 def test_an_executor_reports_only_its_own_store(callers: Callers):
-    uids = {one.name: one.uid for one in callers.admin.executors()}
+    uids = {one.name: one.uid for one in callers.admin.admin.executors()}
     for holder in (uids["e1"], callers.leader):
         body = {"ReportBlobs": api.encode(api.ReportBlobs(holder, "history", "series", is_first=True))}
         assert callers.walk(callers.certificate(named("e2")), callers.follower, body) == {

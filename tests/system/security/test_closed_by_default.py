@@ -40,7 +40,7 @@ def test_an_insecure_cluster_accepts_any_caller_but_only_insecure_executors(
 ):
     cluster = new_cluster(masters=1, executors=1, insecure=True)
     assert anonymous_statuses(cluster) == [200, 200]
-    job = cluster.client().run_command(["echo", "hello"])
+    job = cluster.client().command(["echo", "hello"])
     job.wait()
     assert [chunk.data for chunk in job.logs()] == [b"hello\n"]
 

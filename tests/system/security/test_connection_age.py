@@ -39,5 +39,5 @@ def test_idle_connections_are_closed_and_sessions_continue(new_cluster: Callable
         accepted = [connection for connection in idle if receive_until_closed(connection)]
 
         assert 0 < len(accepted) <= 30
-        assert cluster.client().run_command(["true"]).wait().state == "succeeded"
+        assert cluster.client().command(["true"]).wait().state == "succeeded"
     assert cluster.log("m1").count("session_opened") == sessions

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+from tests.support.calls import start
 import pytest
 
 import tiflow
@@ -42,7 +43,7 @@ def callers() -> Iterator[Callers]:
 
 def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int, **deliver: Any) -> set[str]:
     """Return the methods of the executor that do not refuse a caller."""
-    found, address = set(), callers.admin.executors()[0].address
+    found, address = set(), callers.admin.admin.executors()[0].address
     with open_channel(address, tls, [], to_master=False) as channel:
         for name, method in METHODS.items():
             request = getattr(pb, method.input_type.name)(**(deliver if name == "Deliver" else {}))
@@ -59,8 +60,8 @@ def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int, **deliver: A
 
 
 def test_the_port_of_an_executor_serves_masters_and_tickets(callers: Callers):
-    admin, executor = callers.admin, callers.admin.executors()[0].uid
-    job, other = (admin.run_command(["echo", "hello"], project=name) for name in ("red", "blue"))
+    admin, executor = callers.admin, callers.admin.admin.executors()[0].uid
+    job, other = (admin.command(["echo", "hello"], project=name) for name in ("red", "blue"))
     ticket = callers.client(callers.token("viewer", "red"))._masters.call(api.GetTicket(job.uid, executor))
     forged = sign_ticket(b"x" * 32, Ticket(job.uid, 1 << 50, 1 << 50))
 
@@ -81,13 +82,13 @@ def test_the_port_of_an_executor_serves_masters_and_tickets(callers: Callers):
 
 def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers: Callers, tmp_path: Path):
     script = f"echo one; until test -e {tmp_path}/go; do sleep 0.05; done; echo two"
-    job, token = callers.admin.run_command(["sh", "-c", script]), callers.token("viewer")
-    revoked, other = (callers.client(one).logs(job.id, follow=True) for one in (token, callers.token("viewer")))
+    job, token = callers.admin.command(["sh", "-c", script]), callers.token("viewer")
+    revoked, other = (callers.client(one).job(job.id).logs(follow=True) for one in (token, callers.token("viewer")))
     assert next(revoked).data == next(other).data == b"one\n"
 
     callers.admin.tokens.revoke(token)
 
-    with pytest.raises(tiflow.Unauthenticated):
+    with pytest.raises(tiflow.errors.Unauthenticated):
         next(revoked)
     (tmp_path / "go").touch()
     assert [chunk.data for chunk in other] == [b"two\n"]
@@ -95,9 +96,9 @@ def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers
 
 def test_an_executor_cannot_be_another_one(callers: Callers):
     admin = callers.admin
-    job, victim = admin.run_command(["sleep", "600"]), admin.executors()[0]
-    eventually(lambda: admin.tasks(job.id)[0].state == "running")
-    own = {"boot_id": "b", "address": victim.address, "slots": 1, "cluster_id": admin.cluster_status().cluster_id}
+    job, victim = admin.command(["sleep", "600"]), admin.admin.executors()[0]
+    eventually(lambda: admin.job(job.id).tasks()[0].state == "running")
+    own = {"boot_id": "b", "address": victim.address, "slots": 1, "cluster_id": admin.admin.cluster_status().cluster_id}
     hellos = [
         pb.Hello(uid=uid, name=name, incarnation=incarnation, gone=gone, **own)
         for uid, name in ((victim.uid, "e1"), (victim.uid, "e9"), ("new", "e1"))
@@ -109,13 +110,13 @@ def test_an_executor_cannot_be_another_one(callers: Callers):
             messages = pb.ExecutorMessage(hello=hello), pb.ExecutorMessage(goodbye=pb.Goodbye())
             assert next(SessionsStub(channel).Session(iter(messages), timeout=60)).refused.code == "PERMISSION_DENIED"
 
-    assert [(task.state, task.attempt) for task in admin.tasks(job.id)] == [("running", 1)]
+    assert [(task.state, task.attempt) for task in admin.job(job.id).tasks()] == [("running", 1)]
     job.cancel()
 
 
 def placements(callers: Callers) -> list[int]:
     """Return the numbers of all placements that run now."""
-    numbers = [task.placement for task in callers.admin.executor_tasks("e1")]
+    numbers = [task.placement for task in callers.admin.admin.executor_tasks("e1")]
     assert numbers
     return numbers
 
@@ -123,7 +124,7 @@ def placements(callers: Callers) -> list[int]:
 def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers):
     groups = [{"name": name, "argv": ["true"], "outputs": ["*"]} for name in ("a", "b")]
     groups.append({"name": "c", "argv": ["sleep", "600"], "after": ["a", "b"], "inputs": [{"group": "a"}]})
-    job = callers.admin.submit(parse_job({"group": groups}, "job", None))
+    job = callers.admin.start(parse_job({"group": groups}, "job", None))
     eventually(lambda: job.info().succeeded == 2 and job.info().running == 1)
 
     def finds(executor: str, uid: int, group: str) -> bool:
@@ -139,7 +140,7 @@ def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers
 
 
 def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
-    job = callers.admin.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000})
+    job = callers.admin.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}})
     eventually(lambda: job.info().running == 2)
     own, other = callers.certificate(named("e1")), callers.certificate(named("e9"))
 
@@ -172,28 +173,28 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
         f"cd {tmp_path}; trap '' TERM; cp $TIFLOW_TOKEN_FILE new; mv new token; until [ -e end ]; do sleep .1; done"
     )
     job, theirs = (
-        callers.admin.run_command(["sh", "-c", one], project=name, grace_s=3_600)
+        callers.admin.command(["sh", "-c", one], project=name, grace_s=3_600)
         for one, name in ((script, "red"), ("sleep 600", "blue"))
     )
     token = eventually((tmp_path / "token").read_text, retry=(OSError,))
     task, (placement, start, stop) = callers.client(token), claim_of(token)
 
-    me = task.whoami()
+    me = task.admin.whoami()
     assert (me.kind, me.name, me.role, me.projects) == ("task", f"job/{job.id}", "submitter", ("red",))
     codes = callers.walk(token, callers.follower)
     allowed = f"{ALLOWED['viewer']}|{ALLOWED['submitter']}"
     assert {name for name, code in codes.items() if code != "PERMISSION_DENIED"} == set(
         filter(re.compile(allowed).fullmatch, PATHS)
     )
-    with pytest.raises(tiflow.PermissionDenied):
+    with pytest.raises(tiflow.errors.PermissionDenied):
         task.cancel(theirs.id)
     for forged in (task_token(b"x" * 32, placement, start, stop), f"tt_{placement + 1:016x}{token[19:]}"):
         assert is_refused(callers.client(forged))
     theirs.cancel()
-    child = task.run_command(["sleep", "600"])
+    child = task.command(["sleep", "600"])
     job.cancel()
-    with pytest.raises(tiflow.PermissionDenied, match="it was canceled"):
-        task.run_command(["true"])
+    with pytest.raises(tiflow.errors.PermissionDenied, match="it was canceled"):
+        task.command(["true"])
     child.cancel()
     (tmp_path / "end").touch()
     eventually(partial(is_refused, task))
@@ -201,18 +202,18 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
 
 def test_tasks_of_all_kinds_submit_to_their_own_project(callers: Callers):
     submitter = callers.client(callers.token("submitter", "red"))
-    code = "import tiflow; print(tiflow.connect().run_command(['true']).wait().project, end='')"
+    code = "import tiflow; print(tiflow.connect().command(['true']).wait().project, end='')"
 
     def nested(_: object) -> tuple[str, int]:
         with tiflow.connect() as client, client.executor(id="inner") as pool:
-            return client.get("inner").project, len(pool.submit(bytes, 1_000).result())
+            return client.job("inner").info().project, len(pool.submit(bytes, 1_000).result())
 
-    assert next(submitter.run_command([sys.executable, "-c", code], result="stdout").results()).value == "red"
-    assert tuple(submitter.run(nested, None)) == ("red", 1_000)
+    assert next(submitter.command([sys.executable, "-c", code], result="stdout").results()) == "red"
+    assert tuple(start(submitter, nested, None).result()) == ("red", 1_000)
 
 
 def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_once(callers: Callers):
-    job, executor, done = callers.admin.run_command(["true"]), callers.admin.executors()[0], threading.Event()
+    job, executor, done = callers.admin.command(["true"]), callers.admin.admin.executors()[0], threading.Event()
     ticket = (TICKET, callers.admin._masters.call(api.GetTicket(job.uid, executor.uid)))
     token = "authorization", f"Bearer {callers.token('viewer')}"
     ports = (callers.leader, PATHS["GetCaller"], token), (executor.address, "/tiflow.v1.Executor/Identify", ticket)
@@ -229,11 +230,11 @@ def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_onc
             assert call(never()).code() is grpc.StatusCode.UNAUTHENTICATED
             slow = [call(never(), metadata=(proof,)) for _ in range(UPLOADS_MAX + 1)]
             assert "still arriving" in eventually(lambda: [one for one in slow if one.done()])[0].details()  # noqa: B023
-        assert callers.admin.whoami()
+        assert callers.admin.admin.whoami()
 
 
 def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: Callers):
-    job = callers.admin.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000})
+    job = callers.admin.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}})
     eventually(lambda: job.info().running == 2)
     hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
     events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in placements(callers)]

@@ -10,23 +10,23 @@ def test_an_executor_survives_odd_names_and_deep_trees():
     with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
         client, data = cluster.client(), cluster.data_dir("e1")
         odd = f"mkdir -p {deep}; cd {data}; mkdir -p work/{deep} logs/1/{deep} results/{'9' * 30} results/²"
-        assert client.run_command(["sh", "-ec", odd], outputs=["**"], retries_max=0).wait(timeout_s=60).ended
+        assert client.command(["sh", "-ec", odd], outputs=["**"], retries_max=0).wait(timeout=60).ended
         assert (data / "work" / "a").exists()
 
         cluster.restart("e1")
 
-        assert client.run_command(["true"]).wait(timeout_s=60).state == "succeeded"
+        assert client.command(["true"]).wait(timeout=60).state == "succeeded"
         assert not (data / "work" / "a").exists()
-        client.run_command(["rm", "-rf", f"{data}/logs/1"]).wait(timeout_s=60)
+        client.command(["rm", "-rf", f"{data}/logs/1"]).wait(timeout=60)
 
 
 def test_the_files_of_a_job_are_listed_despite_odd_directories_among_them():
     with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
         client = cluster.client()
-        job = client.run_command(["touch", "report"], outputs=["report"])
-        job.wait(timeout_s=60)
+        job = client.command(["touch", "report"], outputs=["report"])
+        job.wait(timeout=60)
         names = f"main/odd main/1 main/1.x main/².1 main/{2**32}.1 main/0.{'9' * 30} $(printf '\\377')/0.1"
         odd = f"cd {cluster.data_dir('e1')}/files/{job.uid}; mkdir -p {names}"
-        assert client.run_command(["sh", "-ec", odd], retries_max=0).wait(timeout_s=60).state == "succeeded"
+        assert client.command(["sh", "-ec", odd], retries_max=0).wait(timeout=60).state == "succeeded"
 
-        assert [file.name for file in client.files(job.id)] == ["report"]
+        assert [file.name for file in client.job(job.id).files()] == ["report"]

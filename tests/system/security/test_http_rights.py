@@ -127,7 +127,7 @@ def test_a_caller_without_a_valid_proof_gets_only_probes_and_the_login_page(web:
         "master of another cluster": callers.certificate(named("m8"), "staging"),
     }
     web.admin.tokens.revoke(revoked)
-    web.admin.revoke_certificates("fired")
+    web.admin.admin.revoke_certificates("fired")
 
     def all_are_refused() -> bool:
         for name, proof in proofs.items():
@@ -197,7 +197,7 @@ def test_a_stream_has_only_the_own_projects_and_ends_with_its_token(web: Web):
     assert json.loads(web.send(token, "GET /api/v1/whoami")[1]).items() >= (settings | {"kind": "user"}).items()
     with web.open(token, f"GET /api/v1/events?{topics}") as events:
         for id, project in (("theirs", "red"), ("own", "blue")):
-            web.admin.run_command(["true"], id=id, project=project, selectors=["never"], env={"A": "hunter2"})
+            web.admin.command(["true"], id=id, project=project, selectors=["never"], env={"A": "hunter2"})
         assert "hunter2" not in web.send(token, "GET /api/v1/jobs/own?include_config=true")[1]
         with web.open(token, "GET /api/v1/jobs/own/results?follow=true") as results:
             seen = ""
@@ -239,7 +239,7 @@ def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
     assert web.send(ops, "PUT /api/v1/secrets/red/db", {"value": "hunter2"})[0] == 200
     assert [one["name"] for one in json.loads(web.send(ops, "GET /api/v1/secrets")[1])["secrets"]] == ["red/db"]
     assert web.send(ops, "DELETE /api/v1/secrets/red/db")[0] == 200
-    web.admin.run_job("fake", {}, id="member", project="red", selectors=["never"])
+    web.admin.start({"type": "fake", "config": {}}, id="member", project="red", selectors=["never"])
     eventually(lambda: web.send(token, "GET /api/v1/jobs/member/master/x")[0] == 503)
     for row in ("POST /login", "GET /api/v1/tokens", "PUT /api/v1/jobs/member/master/x"):
         web.send(token, row)

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from tests.support.calls import start
 import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
@@ -45,23 +46,23 @@ def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluste
     cluster.join_executor("e7", file)
     cluster.wait_executors(1)
     first = (own / "executor.pem").read_bytes()
-    assert [one.name for one in admin.executors()] == ["e7"]
+    assert [one.name for one in admin.admin.executors()] == ["e7"]
     assert not (own / "executor-key.pem").stat().st_mode & 0o077
     assert "already used" in try_to_join(cluster, file)
 
     eventually(lambda: (own / "executor.pem").read_bytes() != first)
     file.rename(used := file.with_suffix(".used"))
     cluster.restart("e7")
-    assert admin.run(bytes, 1_000) == bytes(1_000)
+    assert start(admin, bytes, 1_000).result() == bytes(1_000)
 
-    job = admin.run_command(["sleep", "600"])
+    job = admin.command(["sleep", "600"])
     eventually(lambda: job.info().running)
     used.rename(file)
-    admin.revoke_certificates("e7")
+    admin.admin.revoke_certificates("e7")
     eventually(lambda: "cannot join with this token" in cluster.log("e7"))
-    eventually(lambda: {one.state for one in admin.executors()} == {"gone"})
+    eventually(lambda: {one.state for one in admin.admin.executors()} == {"gone"})
     file.write_text(admin.tokens.create_for_executor("e7"))
-    eventually(lambda: admin.tasks(job.id)[0].state == "running", within_s=40)
+    eventually(lambda: admin.job(job.id).tasks()[0].state == "running", within_s=40)
     job.cancel()
 
 
@@ -79,12 +80,12 @@ def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: C
     with MasterChannel(addresses, tls=Tls(cluster.tls.ca_path), token=token) as masters:
         for name in ("fleet-1", "fleet-2"):
             (tmp_path / "cert.pem").write_bytes(masters.call(api.IssueCertificate(name, "node", key))[1])
-        cluster.client().revoke_certificates("fleet-1")
+        cluster.client().admin.revoke_certificates("fleet-1")
         for name, host in (("fleet-1", "node"), ("m1", "node"), ("fleet-3", "master.tiflow.invalid"), ("", "a")):
-            with pytest.raises((tiflow.PermissionDenied, tiflow.InvalidArgument)):
+            with pytest.raises((tiflow.errors.PermissionDenied, tiflow.errors.InvalidArgument)):
                 masters.call(api.IssueCertificate(name, host, key))
     tls = Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem")
-    with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.PermissionDenied, match="for fleet-2"):
+    with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.errors.PermissionDenied, match="for fleet-2"):
         masters.call(api.IssueCertificate("fleet-3", "node", key))
 
 
@@ -95,11 +96,11 @@ def test_a_token_in_the_environment_comes_before_a_certificate_there(
     paths = {"ca_path": tls.ca_path, "cert_path": tls.cert_path, "key_path": tls.key_path}
     monkeypatch.setenv("TIFLOW_TOKEN", token)
     with tiflow.connect(cluster.master_addrs, **paths) as client:
-        assert client.whoami().name == "ops"
+        assert client.admin.whoami().name == "ops"
     for key, path in paths.items():
         monkeypatch.setenv(f"TIFLOW_{key.upper()}", path)
     with tiflow.connect(cluster.master_addrs) as client:
-        assert client.whoami().name == "ada"
+        assert client.admin.whoami().name == "ada"
 
 
 def test_a_renewal_never_expires_earlier(cluster: Cluster):
@@ -119,7 +120,7 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
     )
 
     def renew_until_revoked(masters: MasterChannel) -> None:
-        with suppress(tiflow.Unauthenticated):
+        with suppress(tiflow.errors.Unauthenticated):
             while True:
                 issued.append(masters.call(request)[1])
 
@@ -132,10 +133,10 @@ def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
         with MasterChannel(addresses, tls=tls) as masters, ThreadPoolExecutor() as threads:
             threads.map(renew_until_revoked, [masters] * 6)
             eventually(partial(len, issued))
-            admin.revoke_certificates("racer")
+            admin.admin.revoke_certificates("racer")
         for certificate in issued[-6:]:
             Path(tls.cert_path).write_bytes(certificate)
-            with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.Unauthenticated):
+            with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.errors.Unauthenticated):
                 masters.call(request)
 
 
@@ -166,7 +167,7 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
 
         cluster.kill("removed", signal.SIGTERM)
         too_late_s = time.time() + 8
-        admin.revoke_certificates("revoked")
+        admin.admin.revoke_certificates("revoked")
         cluster.kill(master)
         cluster.kill("restarted")
         eventually(lambda: all(map(has_expired, names)) and time.time() > too_late_s)
@@ -174,8 +175,8 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
         cluster.restart(master)
 
         eventually(lambda: not has_expired("running") and not has_expired("restarted"))
-        eventually(lambda: {one.name for one in admin.executors() if one.state == "alive"} == set(names[:2]))
-        assert admin.run(bytes, 1_000) == bytes(1_000)
+        eventually(lambda: {one.name for one in admin.admin.executors() if one.state == "alive"} == set(names[:2]))
+        assert start(admin, bytes, 1_000).result() == bytes(1_000)
 
         # an earlier executor with the name of a living one, but with another key
         earlier = certificates.issue(cluster.certificates, Principal(EXECUTOR, "running"), ["h"], days=-1)
@@ -186,9 +187,9 @@ def test_an_outage_of_the_masters_locks_out_only_executors_that_had_left(tmp_pat
             (map(Path, earlier[1:]), "away for longer"),
             ((paths("running")[0], paths("removed")[1]), "not signed with the key"),
         ):
-            with pytest.raises(tiflow.Unauthenticated, match=reason):
+            with pytest.raises(tiflow.errors.Unauthenticated, match=reason):
                 call(certificates.prove_renewal(*files), request)
-        with pytest.raises(tiflow.Unauthenticated):
+        with pytest.raises(tiflow.errors.Unauthenticated):
             call(certificates.prove_renewal(*paths("running")), api.GetCaller())
 
 

@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Any, Self
 
 import grpc
+from tests.support.calls import start_map
 import pytest
 from msgspec import msgpack
 
 from tests.support.cluster import Cluster, channel_of, eventually
-from tiflow import Client, JobHandle
+from tiflow import Client, Job
 from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -55,7 +56,7 @@ def canary(tmp_path: Path) -> tuple[bytes, Path]:
 
 
 def grpc_addresses(cluster: Cluster) -> dict[str, str]:
-    executors = {one.name: one.address for one in cluster.client().executors()}
+    executors = {one.name: one.address for one in cluster.client().admin.executors()}
     return cluster.addresses | executors
 
 
@@ -74,7 +75,7 @@ def check_cluster(attacked: Cluster, canary: tuple[bytes, Path]) -> Iterator[Non
     assert attacked.crashed() == {}
     attacked.wait_leader()
     attacked.wait_executors(1)
-    assert attacked.client().run_python("operator:neg", [1, 2]).wait(timeout_s=20).state == "succeeded"
+    assert start_map(attacked.client(), "operator:neg", [1, 2]).wait(timeout=20).state == "succeeded"
     eventually(lambda: all(status.leader for status in attacked.status().values()))
     after = memory_bytes(attacked)
     assert {name: size for name, size in after.items() if size - before[name] > GROWTH_BYTES_MAX} == {}
@@ -121,7 +122,7 @@ def test_idle_connections_do_not_block_clients(attacked: Cluster):
                 connection = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
                 connection.sendall((PREFACE if number % 2 else b"GET ")[: number % 24])
 
-        assert attacked.client().run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+        assert attacked.client().command(["true"]).wait(timeout=20).state == "succeeded"
 
 
 def methods() -> list[tuple[str, bool, bool]]:
@@ -232,9 +233,9 @@ class Rogue:
                 self.send(heartbeat=pb.Heartbeat(seq=message.lease_grant.seq + 1))
 
 
-def answer_with_garbage(rogue: Rogue, client: Client) -> JobHandle:
+def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
     """Run a job with a job master and a worker on the fake executor, and report an invalid result of the worker."""
-    job = client.run_job("odd")
+    job = client.start({"type": "odd"})
     eventually(lambda: "master" in rogue.assigned)
     work, retry = Framework("odd", "k"), RetryPolicy(attempts=1)
     group = GroupSpec("w", work, items=(b"\x91\x80",), retry=retry, selectors=(advertised("odd"),))
@@ -246,7 +247,7 @@ def answer_with_garbage(rogue: Rogue, client: Client) -> JobHandle:
     return job
 
 
-def worker(job: JobHandle) -> MemberInfo:
+def worker(job: Job[Any]) -> MemberInfo:
     return job.info().members[1]
 
 

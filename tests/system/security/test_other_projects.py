@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from tests.support.calls import start_map
 import pytest
 
 from tests.support.cluster import Cluster
@@ -25,18 +26,18 @@ def test_a_task_reads_the_files_of_its_project_and_no_others(tmp_path: Path, mon
 
         def readable(project: str, paths: list[Path]) -> list[bool]:
             script = "cat data >&2 && test -r {item}"
-            job = client.run_command(
+            job = client.command(
                 ["sh", "-c", script], items=[*map(str, paths)], inputs=["data"], project=project, retries_max=0
             )
-            return [not one.error for one in job.results(outcomes=True)]
+            return [not one.error for one in job.results(details=True)]
 
-        job = client.run_python("builtins:eval", ["open('data').read()"], inputs=["data"], project="other")
-        assert next(job.results()).value == "mine"
+        job = start_map(client, "builtins:eval", ["open('data').read()"], inputs=["data"], project="other")
+        assert next(job.results()) == "mine"
         paths = [next(public.glob("blobs/other.*/*"))]
         if all(one.stat().st_mode & 1 for one in Path(sys.base_prefix).parents):  # a build needs Python
-            assert not client.run_command(["python", "-V"], env=[], project="other").wait(timeout_s=60).error
+            assert not client.command(["python", "-V"], env=[], project="other").wait(timeout=60).error
             (environment,) = public.glob("envs/*")
-            assert client.run_command(["true"], env=environment, retries_max=0).wait(timeout_s=60).error
+            assert client.command(["true"], env=environment, retries_max=0).wait(timeout=60).error
             paths.append(environment / "pyvenv.cfg")
 
         assert all(readable("other", paths))

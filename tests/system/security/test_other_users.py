@@ -35,7 +35,7 @@ def test_another_user_can_neither_call_nor_read_nor_replace_a_master(
             return {call.code().name for call in calls}
 
     with tiflow.connect(address) as client:
-        assert client.whoami().role == "admin"
+        assert client.admin.whoami().role == "admin"
     assert "UNAUTHENTICATED" not in codes(own.channel_options(address))
     for proof in ([], other.channel_options(address), own.channel_options("127.0.0.1:1")):
         assert codes(proof) == {"UNAUTHENTICATED"}

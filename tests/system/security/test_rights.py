@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+from tests.support.calls import spec_of
+from tests.support.calls import steps_of
+from tiflow.client import job as job_module
 import pytest
 from msgspec.structs import fields, replace
 
@@ -131,10 +134,10 @@ def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
         "master of another cluster": callers.certificate(named("m8"), "staging"),
     }
     ahead = callers.certificate(Principal("user", "hasty", "admin", issued_at_ms=2**46))
-    callers.admin.revoke_certificates("hasty")
+    callers.admin.admin.revoke_certificates("hasty")
     eventually(partial(is_refused, callers.client(ahead)))  # although the clock of its issuer was ahead
     callers.admin.tokens.revoke(revoked)
-    number = callers.admin.revoke_certificates("fired")
+    number = callers.admin.admin.revoke_certificates("fired")
     for name in ("expired", "revoked certificate"):
         eventually(partial(is_refused, callers.client(proofs[name])))
 
@@ -143,7 +146,7 @@ def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
             assert callers.walk(proof, address) == dict.fromkeys(PATHS, "UNAUTHENTICATED"), name
     later = ["fired", "--role=admin", f"--after-revocation={number}", "--json"]
     paths = json.loads(callers.cluster.cli("cert", "issue", str(callers.cluster.certificates), *later).stdout)
-    assert callers.client(Tls(**paths)).whoami().role == "admin"
+    assert callers.client(Tls(**paths)).admin.whoami().role == "admin"
 
 
 @pytest.mark.parametrize("who", ALLOWED)
@@ -162,11 +165,11 @@ def test_each_kind_and_role_can_call_only_its_methods(callers: Callers, who: str
 @pytest.mark.parametrize("archived", [False, True])
 def test_no_method_reaches_an_object_of_another_project(callers: Callers, archived: bool):
     admin = callers.admin
-    before = admin.cluster_status().archived
-    job = admin.run_command(["true"] if archived else ["sleep", "600"], project="red")
-    own = admin.run_command(["true"], project="blue", selectors=["never"])
+    before = admin.admin.cluster_status().archived
+    job = admin.command(["true"] if archived else ["sleep", "600"], project="red")
+    own = admin.command(["true"], project="blue", selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
-    eventually(lambda: not archived or (job.info().ended_at_ms and admin.cluster_status().archived > before))
+    eventually(lambda: not archived or (job.info().ended_at_ms and admin.admin.cluster_status().archived > before))
     spec = JobSpec(job.id, (GROUP,), project="red")
     objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.CheckpointOwner(job.id)}
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
@@ -193,28 +196,28 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
 
 def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Callers):
     admin, submitter = callers.admin, callers.client(callers.token("submitter", "green"))
-    viewer, before = callers.client(callers.token("viewer", "green")), admin.cluster_status().archived
+    viewer, before = callers.client(callers.token("viewer", "green")), admin.admin.cluster_status().archived
     theirs: dict[str, Any] = {"project": "red", "labels": {"project": "green"}, "retry": tiflow.RetryPolicy(1)}
-    first = submitter.run_command(["true"], items=["hunter2"], env={"PASSWORD": "hunter2"})
+    first = submitter.command(["true"], items=["hunter2"], env={"PASSWORD": "hunter2"})
     for number in range(5):
-        admin.run_command(["false"], id=f"hidden-{number}", **theirs).wait()
+        admin.command(["false"], id=f"hidden-{number}", **theirs).wait()
     with submitter.executor(id="pool") as pool:
         assert pool.submit(abs, -1).result() == 1
-        assert viewer.get("pool").project == "green"
-    long = submitter.run_job("fake", {"key-prefix": "hunter2"}, selectors=["never"])
-    running = admin.run_command(["sleep", "600"], id="hidden-running", **theirs)
+        assert viewer.job("pool").info().project == "green"
+    long = submitter.start({"type": "fake", "config": {"key-prefix": "hunter2"}}, selectors=["never"])
+    running = admin.command(["sleep", "600"], id="hidden-running", **theirs)
     admin._masters.call(schedule("hidden", "red"))
-    eventually(lambda: admin.cluster_status().archived >= before + 6 and running.info().running)
+    eventually(lambda: admin.admin.cluster_status().archived >= before + 6 and running.info().running)
 
     seen, page = [], None
     while page is None or page.next:
-        seen += (page := viewer.list(limit=2, before_uid=page.next if page is not None else 0))
+        seen += (page := viewer.jobs(limit=2, before_uid=page.next if page is not None else 0))
     assert [job.id for job in seen if job.id != "pool"] == [long.id, first.id]
-    assert viewer.list(project="red") == viewer.list(project=["red", "green"], search="hidden") == ()
+    assert viewer.jobs(project="red") == viewer.jobs(project=["red", "green"], search="hidden") == ()
     assert [project.name for project in viewer.projects.list()] == ["green"]
     for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
         assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request
-    for read in (tiflow.Client.overview, lambda client: list(client.cluster_events(tail=10_000))):
+    for read in (tiflow.Client.overview, lambda client: list(client.admin.cluster_events(tail=10_000))):
         assert ["hidden" in repr(read(one)) for one in (admin, viewer)] == [True, False], read
     inputs = (
         api.GetJob(first.id, True),
@@ -242,41 +245,41 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
     digests = [one._masters.call(api.ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
     assert list(map(bool, digests)) == [True, False]
-    assert [step.preview for step in viewer.steps(job.id).steps] == ["", "7"]
+    assert [step.preview for step in steps_of(viewer.job(job.id)).steps] == ["", "7"]
 
 
 def test_a_project_cannot_fill_the_masters(callers: Callers):
     callers.admin.projects.set("greedy")
     greedy = callers.client(callers.token("submitter", "greedy"))
-    before = callers.admin.cluster_status().archived
-    greedy.run_command(["true"], id="archived", selectors=["never"]).cancel()
-    eventually(lambda: callers.admin.cluster_status().archived > before)
-    greedy.run_command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
+    before = callers.admin.admin.cluster_status().archived
+    greedy.command(["true"], id="archived", selectors=["never"]).cancel()
+    eventually(lambda: callers.admin.admin.cluster_status().archived > before)
+    greedy.command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
     callers.admin.projects.set("greedy", memory_max=3_000_000)
 
     for add in (
-        lambda: greedy.run_command(["true"]),
+        lambda: greedy.command(["true"]),
         lambda: greedy._masters.call(schedule("more", "greedy")),
-        lambda: greedy.retry("archived"),
-        lambda: callers.admin.run_job("fake", project="greedy"),
+        lambda: greedy.job("archived").retry(),
+        lambda: callers.admin.start({"type": "fake"}, project="greedy"),
     ):
-        with pytest.raises(tiflow.ResourceExhausted, match="tiflow project set greedy --memory-max"):
+        with pytest.raises(tiflow.errors.ResourceExhausted, match="tiflow project set greedy --memory-max"):
             add()
-    assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "succeeded"
+    assert callers.client(callers.token("submitter", "blue")).command(["true"]).wait().state == "succeeded"
 
 
 def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Callers):
     admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
-    first = admin.run_job("fake", id="first", project="blue", selectors=["never"])
-    admin.checkpoints(first.id, attempt=1).put("key", b"private")
+    first = admin.start({"type": "fake"}, id="first", project="blue", selectors=["never"])
+    job_module.checkpoints(admin.job(first.id), attempt=1).put("key", b"private")
     first.cancel()
-    spec = replace(admin.spec(first.id), project="red")
+    spec = replace(spec_of(admin.job(first.id)), project="red")
 
     with pytest.raises(tiflow.NotFound):
         thief.submit(spec, from_job="first")
-    with pytest.raises(tiflow.PermissionDenied):
+    with pytest.raises(tiflow.errors.PermissionDenied):
         thief.submit(spec, from_job="blue:first")
-    assert admin.submit(replace(spec, id="second", project="blue"), from_job="first").id == "blue:second"
+    assert admin.start(replace(spec, id="second", project="blue"), from_job="first").id == "blue:second"
 
 
 def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(callers: Callers):
@@ -292,14 +295,14 @@ def test_deleting_a_project_ends_its_certificates_and_the_streams_that_see_it(ca
     admin.projects.set("gone")
 
     for stream in streams:
-        with pytest.raises(tiflow.Unauthenticated, match="delet"):
+        with pytest.raises(tiflow.errors.Unauthenticated, match="delet"):
             list(stream)
     assert is_refused(callers.client(certificate))
     assert not is_refused(callers.client(callers.certificate(user)))
 
 
 def test_a_revocation_ends_open_streams(callers: Callers):
-    job, token = callers.admin.run_command(["true"], selectors=["never"]), callers.token("viewer")
+    job, token = callers.admin.command(["true"], selectors=["never"]), callers.token("viewer")
     certificate = callers.certificate(Principal("user", "reader", "viewer"))
     request = partial(api.WatchJob, job.id)
     streams = [callers.client(proof)._masters.stream(request, limit_s=None) for proof in (token, certificate)]
@@ -310,7 +313,7 @@ def test_a_revocation_ends_open_streams(callers: Callers):
     callers.cluster.cli("cert", "revoke", "reader", check=True)
 
     for stream in streams:
-        with pytest.raises(tiflow.Unauthenticated, match="was revoked"):
+        with pytest.raises(tiflow.errors.Unauthenticated, match="was revoked"):
             list(zip(range(8), stream, strict=False))
 
 
@@ -331,13 +334,13 @@ def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Pat
     patches = {"m1": HOLD_CALLS.format(path=str(held))}
     with Cluster(masters=1, executors=0, patches=patches) as cluster, ThreadPoolExecutor() as threads:
         token = cluster.cli("token", "create", "leaver", "--role", "submitter", check=True).stdout.strip()
-        submission = threads.submit(cluster.client(token=token).run_command, ["true"])
+        submission = threads.submit(cluster.client(token=token).command, ["true"])
         eventually(held.exists)
 
         cluster.client().tokens.revoke(token)
         held.unlink()
 
-        assert isinstance(submission.exception(), tiflow.Unauthenticated)
+        assert isinstance(submission.exception(), tiflow.errors.Unauthenticated)
 
 
 def test_a_master_replaces_its_revoked_token(callers: Callers):
@@ -351,8 +354,8 @@ def test_a_master_replaces_its_revoked_token(callers: Callers):
 
 def is_refused(client: tiflow.Client) -> bool:
     try:
-        return not client.whoami()
-    except tiflow.Unauthenticated:
+        return not client.admin.whoami()
+    except tiflow.errors.Unauthenticated:
         return True
 
 

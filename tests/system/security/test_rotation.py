@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+from tests.support.calls import start
 import pytest
 
 import tiflow
@@ -60,7 +61,7 @@ class Workload:
                 file.write("started\n")
             with tiflow.connect(timeout=WAIT_S) as client:
                 while not stop.exists():
-                    assert client.run(bytes, LARGE_BYTES) == bytes(LARGE_BYTES)
+                    assert start(client, bytes, LARGE_BYTES).result() == bytes(LARGE_BYTES)
                     with rounds.open("a") as file:
                         file.write(".")
                     time.sleep(0.3)
@@ -80,9 +81,9 @@ class Workload:
         for part in self._parts:
             part.result()
         assert starts.read_text() == "started\n"
-        for job in self._client.list(limit=1_000):
+        for job in self._client.jobs(limit=1_000):
             assert job.state == "succeeded"
-            assert [task.attempt for task in self._client.tasks(job.id)] == [1], job.id
+            assert [task.attempt for task in self._client.job(job.id).tasks()] == [1], job.id
 
     def check_progress(self) -> None:
         """Wait until both parts have begun and finished another job."""
@@ -98,8 +99,8 @@ class Workload:
 
     def _stream(self) -> None:
         while not self._stopping.wait(0.3):
-            job = self._client.run_command(["sh", "-c", 'test "$PASSWORD" = hunter2'], secrets=SECRETS)
-            assert job.wait(timeout_s=WAIT_S).state == "succeeded"
+            job = self._client.command(["sh", "-c", 'test "$PASSWORD" = hunter2'], secrets=SECRETS)
+            assert job.wait(timeout=WAIT_S).state == "succeeded"
             self._streamed += 1
 
 
@@ -206,7 +207,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             stolen = certificates.issue(old, Principal("master", "thief"), ["127.0.0.1"], days=1)
             (tmp_path / "both.pem").write_bytes((new / "ca.pem").read_bytes())
             thief = Tls(str(tmp_path / "both.pem"), stolen.cert_path, stolen.key_path)
-            (executor,) = (one.address for one in admin.executors() if one.state == "alive")
+            (executor,) = (one.address for one in admin.admin.executors() if one.state == "alive")
             targets = dict.fromkeys(cluster.addresses.values(), api.path(api.GetCaller))
             targets[executor] = "/tiflow.v1.Executor/Identify"
             channels = {address: open_channel(address, thief, (), to_master=False) for address in targets}
@@ -237,7 +238,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             (authority,) = fingerprints((new / "ca.pem").read_bytes())
             assert fingerprints(Path(public_dir(str(tmp_path / "e1")), "ca.pem").read_bytes()) == (authority,)
             assert cluster.admin_token("m3").endswith(authority)
-            with pytest.raises(tiflow.Unauthenticated, match="may have been rotated"):
+            with pytest.raises(tiflow.errors.Unauthenticated, match="may have been rotated"):
                 MasterChannel(list(cluster.addresses.values()), token=old_token).call(api.GetCaller())
 
             # each client needs new connections, whose handshakes no longer have the cross-certificate
@@ -272,7 +273,7 @@ def test_the_key_of_the_secrets_is_rotated_while_jobs_run(tmp_path: Path):
             assert f"master {cluster.addresses[leader]} does not answer" in why
 
             # a rotation that breaks off leaves an unused key
-            with pytest.raises(tiflow.FailedPrecondition, match=f"cannot be stored on {cluster.addresses[leader]}"):
+            with pytest.raises(tiflow.errors.FailedPrecondition, match=f"cannot be stored on {cluster.addresses[leader]}"):
                 client._masters.call(api.RotateSecretKey())
             workload.check_progress()
             cluster.restart(leader)

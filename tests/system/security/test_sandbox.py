@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+from tests.support.calls import start
 import pytest
 from msgspec import msgpack
 
@@ -318,7 +319,7 @@ def test_tasks_cannot_read_the_files_of_other_processes_of_their_user(top: Path)
 
             assert pool.submit(readable, paths).result() == [control]
             assert pool.submit(os.getpid).result() == pid
-        assert client.run(readable, paths, selectors=["late=yes"]) == [control]
+        assert start(client, readable, paths, selectors=["late=yes"]).result() == [control]
         assert "data_dir_is_temporary" not in cluster.log("m1")
         config_path().unlink()
 
@@ -338,9 +339,9 @@ def test_tasks_cannot_read_a_master_with_other_settings_or_the_keys_of_a_rotatio
         assert all(map(os.path.isfile, paths))
 
         script = 'for path; do if cat "$path" >/dev/null; then echo "$path"; fi; done'
-        job = cluster.client().run_command(["sh", "-c", script, "sh", *paths], result="stdout")
+        job = cluster.client().command(["sh", "-c", script, "sh", *paths], result="stdout")
 
-        assert next(job.results()).value.split() == paths[-1:]
+        assert next(job.results()).split() == paths[-1:]
 
 
 async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start: Callable[..., Site]):
@@ -356,6 +357,6 @@ def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
     patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
     config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
     with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:
-        job = cluster.client().run_command([sys.executable, "-c", code], result="stdout", retries_max=0)
+        job = cluster.client().command([sys.executable, "-c", code], result="stdout", retries_max=0)
 
-        assert [result.value for result in job.results()] == ["3\n"]
+        assert list(job.results()) == ["3\n"]

@@ -10,6 +10,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from tests.support.calls import failures
+from tests.support.calls import start
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -55,47 +58,47 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
         secrets.DB = "payroll/db"
         """
     )
-    assert next(client.submit(tiflow.load_job(file)).results()).value.strip() == PASSWORD[::-1]
-    assert client.run(backwards, None, **ONCE) == PASSWORD[::-1]
+    assert next(client.start(tiflow.load_job(file)).results()).strip() == PASSWORD[::-1]
+    assert start(client, backwards, None, **ONCE).result() == PASSWORD[::-1]
     with client.executor(**ONCE) as pool:
         assert pool.submit(backwards, None).result() == PASSWORD[::-1]
         assert (
             repr(pool.submit(careless, None).exception()) == "ValueError('cannot connect with [secret payroll/db]')"
         )
         assert "[secret payroll/db]" in str(pool.submit(lambda: os.stat(os.environ["DB"])).exception())
-    long = client.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000}, **ONCE)
+    long = client.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}}, **ONCE)
     eventually(lambda: sum(f"DB={PASSWORD}".encode() in environ(pid) for pid in cluster._left_behind()) == 2)
     long.cancel()
     for job in (
-        client.run_python(careless, [0], **ONCE),
-        client.run_command(["sh", "-c", "printf $DB >&2; false"], **ONCE),
+        start_map(client, careless, [0], **ONCE),
+        client.command(["sh", "-c", "printf $DB >&2; false"], **ONCE),
     ):
         job.wait()
-        assert "[secret payroll/db]" in client.failures(job.id)[0].error
+        assert "[secret payroll/db]" in failures(client.job(job.id))[0].error
         assert b"[secret payroll/db]" in b"".join(chunk.data for chunk in job.logs())
 
-    client.raft_snapshot()
-    (cluster.directory / "backup").write_bytes(b"".join(client.backup()))
+    client.admin.raft_snapshot()
+    (cluster.directory / "backup").write_bytes(b"".join(client.admin.backup()))
     assert not [path for path in cluster.directory.rglob("*") if PASSWORD.encode() in content(path)]
     assert not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
 
 
 def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cluster):
     client, echo = cluster.client(), ["sh", "-c", "echo $DB"]
-    with pytest.raises(tiflow.PermissionDenied, match='set project = "payroll"'):
-        client.run_command(echo, secrets={"DB": "payroll/db"})
+    with pytest.raises(tiflow.errors.PermissionDenied, match='set project = "payroll"'):
+        client.command(echo, secrets={"DB": "payroll/db"})
     with pytest.raises(tiflow.NotFound, match="tiflow secret put default/db"):
-        client.run_command(echo, secrets={"DB": "default/db"})
+        client.command(echo, secrets={"DB": "default/db"})
     with client.executor(secrets={"DB": "payroll/db"}) as pool, pytest.raises(Exception, match="only for jobs of"):
         pool.submit(os.getenv, "DB").result()
 
     def read(path: str) -> str:
-        return client.run(os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retry=ONCE["retry"])
+        return start(client, os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retry=ONCE["retry"]).result()
 
     assert read("default/key") == "file of default"
     with pytest.raises(tiflow.TaskFailed, match="is not allowed for project default"):
         read("payroll/key")
-    with pytest.raises(tiflow.InvalidArgument):
+    with pytest.raises(tiflow.errors.InvalidArgument):
         read("default/../payroll/key")
 
 
@@ -103,30 +106,30 @@ def test_a_secret_named_tiflow_token_gives_a_task_its_role(cluster: Cluster):
     client = cluster.client()
     client.secrets.put("default/ops", client.tokens.create("ops", "operator"))
     secrets = {"TIFLOW_TOKEN": "default/ops"}
-    job = client.run_command([sys.executable, "-m", "tiflow", "whoami"], secrets=secrets, result="stdout")
+    job = client.command([sys.executable, "-m", "tiflow", "whoami"], secrets=secrets, result="stdout")
 
-    assert "operator" in next(job.results()).value
-    assert client.run(lambda: tiflow.connect().whoami().role, secrets=secrets) == "operator"
-    assert client.run(lambda: tiflow.connect().whoami().role) == "submitter"
-    with pytest.raises(tiflow.InvalidArgument, match="TIFLOW_TOKEN_FILE"):
-        client.run_command(["true"], secrets={"TIFLOW_TOKEN_FILE": "default/ops"})
+    assert "operator" in next(job.results())
+    assert start(client, lambda: tiflow.connect().admin.whoami().role, secrets=secrets).result() == "operator"
+    assert start(client, lambda: tiflow.connect().admin.whoami().role).result() == "submitter"
+    with pytest.raises(tiflow.errors.InvalidArgument, match="TIFLOW_TOKEN_FILE"):
+        client.command(["true"], secrets={"TIFLOW_TOKEN_FILE": "default/ops"})
 
 
 def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: Cluster):
     admin = cluster.client()
     token = admin.tokens.create("mallory", "submitter")
     with cluster.client(token=token) as mallory:
-        mallory.run_command(["true"], id="original", **ONCE).wait()
+        mallory.command(["true"], id="original", **ONCE).wait()
         mallory._masters.call(api.CloneJob("payroll:original", "copy", "token of copy", time.time_ns() // 1_000_000))
-        admin.tokens.revoke(mallory.whoami().proof_id)
+        admin.tokens.revoke(mallory.admin.whoami().proof_id)
 
         def is_named() -> bool:
-            with suppress(tiflow.Unauthenticated):
-                mallory.whoami()
-            return "GetCaller" in [line.method for line in admin.audit.read(by="mallory", refused=True)]
+            with suppress(tiflow.errors.Unauthenticated):
+                mallory.admin.whoami()
+            return "GetCaller" in [line.method for line in admin.admin.audit.read(by="mallory", refused=True)]
 
         eventually(is_named)
-    calls = [(one.method, one.object) for one in admin.audit.read(by="mallory")]
+    calls = [(one.method, one.object) for one in admin.admin.audit.read(by="mallory")]
     assert ("CloneJob", "payroll:copy from payroll:original") in calls
 
 
@@ -135,23 +138,23 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     ops, viewer = (
         cluster.client(token=admin.tokens.create(*who)) for who in (("ops", "submitter"), ("eve", "viewer"))
     )
-    ops.run_command(["true"], id="audited", **ONCE).wait()
-    list(ops.results("payroll:audited"))
-    ops.delete("payroll:audited")
+    ops.command(["true"], id="audited", **ONCE).wait()
+    list(ops.job("payroll:audited").results())
+    ops.job("payroll:audited").delete()
     for _ in range(50):
-        with pytest.raises(tiflow.PermissionDenied):
-            viewer.cancel("payroll:audited")
+        with pytest.raises(tiflow.errors.PermissionDenied):
+            viewer.job("payroll:audited").cancel()
 
     lines = [json.loads(line) for line in cluster.cli("audit", "--by=ops", "--json", check=True).stdout.splitlines()]
     assert list(dict.fromkeys(line["method"] for line in lines)) == ["SubmitJob", "WatchJob", "DeleteJob"]
     calls = {(line["object"], line["peer"], line["outcome"]) for line in lines}
     assert calls == {("payroll:audited", "127.0.0.1", "OK")}
-    assert (lines[0]["project"], lines[0]["proof"]) == ("payroll", f"token {ops.whoami().proof_id}")
-    refused = admin.audit.read(by="eve", refused=True)
+    assert (lines[0]["project"], lines[0]["proof"]) == ("payroll", f"token {ops.admin.whoami().proof_id}")
+    refused = admin.admin.audit.read(by="eve", refused=True)
     assert sum(line.count for line in refused) == 50
     assert len(refused) <= 6
     assert ("e1", "payroll/db for payroll:audited") in [
-        (one.principal, one.object) for one in admin.audit.read(project="payroll")
+        (one.principal, one.object) for one in admin.admin.audit.read(project="payroll")
     ]
     assert "intact" in cluster.cli("audit", "verify", check=True).stdout
 
@@ -165,16 +168,16 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
 def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):
     client = cluster.client()
     client.secrets.put("default/late", "old")
-    client.drain("e1")
-    job = client.run_command(["sh", "-c", 'test "$A" = new'], secrets={"A": "default/late"})
+    client.admin.drain("e1")
+    job = client.command(["sh", "-c", 'test "$A" = new'], secrets={"A": "default/late"})
     client.secrets.delete("default/late")
-    client.undrain("e1")
+    client.admin.undrain("e1")
 
-    assert client.run(abs, -1) == 1
-    assert "tiflow secret put default/late" in client.explain(job.id)[0].summary
+    assert start(client, abs, -1).result() == 1
+    assert "tiflow secret put default/late" in client.job(job.id).info().explanations[0].summary
     client.secrets.put("default/late", "new")
     assert job.wait().state == "succeeded"
-    assert client.tasks(job.id)[0].attempt == 1
+    assert client.job(job.id).tasks()[0].attempt == 1
 
 
 def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluster):
@@ -188,15 +191,15 @@ def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluste
         cluster.restart(name)
     cluster.wait_leader()
     cluster.wait_executors(1)
-    job = client.run_command(["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
-    eventually(lambda: any("no running master has its key" in one.held for one in client.explain(job.id)))
-    assert client.run(abs, -1) == 1, "the job holds no slots"
+    job = client.command(["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
+    eventually(lambda: any("no running master has its key" in one.held for one in client.job(job.id).info().explanations))
+    assert start(client, abs, -1).result() == 1, "the job holds no slots"
 
     shutil.copytree(saved, cluster.data_dir(follower) / "secret-keys")
     eventually(lambda: all(any(cluster.data_dir(name).glob("secret-keys/[0-9a-f]*")) for name in cluster.masters))
     assert job.wait().state == "succeeded"
     cluster.kill(cluster.wait_leader())
-    assert client.run(lambda: os.environ["DB"][::-1], **ONCE) == PASSWORD[::-1]
+    assert start(client, lambda: os.environ["DB"][::-1], **ONCE).result() == PASSWORD[::-1]
 
 
 def content(path: Path) -> bytes:

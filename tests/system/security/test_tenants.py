@@ -9,6 +9,8 @@ from contextlib import closing
 from itertools import count
 from pathlib import Path
 
+from tests.support.calls import steps_of
+from typing import Any
 import pytest
 
 import tiflow
@@ -51,33 +53,33 @@ def tenant(cluster: Cluster, admin: tiflow.Client) -> Tenant:
     return lambda *projects: cluster.client(token=admin.tokens.create("ada", "submitter", projects=projects))
 
 
-def archived(admin: tiflow.Client, *jobs: tiflow.JobHandle) -> None:
+def archived(admin: tiflow.Client, *jobs: tiflow.Job[Any]) -> None:
     for job in jobs:
-        job.wait(timeout_s=LONG_S)
-    eventually(lambda: admin.cluster_status().archived == sum(job.ended for job in admin.list(limit=1_000)), 30)
+        job.wait(timeout=LONG_S)
+    eventually(lambda: admin.admin.cluster_status().archived == sum(job.ended for job in admin.jobs(limit=1_000)), 30)
 
 
 def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant):
     script = "import os, tiflow; job = tiflow.connect().get(os.environ['TIFLOW_JOB_ID']); print(job.project, job.id)"
     clients = {name: tenant(name) for name in projects}
     jobs = [
-        one.run_command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()
+        one.command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()
     ]
     archived(admin, *jobs)
 
     for name, client in clients.items():
-        assert [job.id for job in client.list()] == ["order-42"]
-        assert [result.value for result in client.results("order-42")] == [f"{name} order-42\n"]
-        assert admin.get(f"{name}:order-42").uid == client.get(f"{name}:order-42").uid
-        with pytest.raises(tiflow.AlreadyExists):
-            client.run_command(["true"], id="order-42")
-        assert admin.clone(f"{name}:order-42", new_id="copy").id == f"{name}:copy"
+        assert [job.id for job in client.jobs()] == ["order-42"]
+        assert list(client.job("order-42").results()) == [f"{name} order-42\n"]
+        assert admin.job(f"{name}:order-42").info().uid == client.job(f"{name}:order-42").info().uid
+        with pytest.raises(tiflow.errors.AlreadyExists):
+            client.command(["true"], id="order-42")
+        assert admin.start(from_job=f"{name}:order-42", id="copy").id == f"{name}:copy"
     with pytest.raises(tiflow.NotFound):
-        admin.get("order-42")
-    with pytest.raises(tiflow.InvalidArgument, match="write PROJECT:order-42"):
+        admin.job("order-42").info()
+    with pytest.raises(tiflow.errors.InvalidArgument, match="write PROJECT:order-42"):
         tenant(*projects).get("order-42")
-    with pytest.raises(tiflow.InvalidArgument, match="names another project"):
-        admin.run_command(["true"], id=f"{projects[0]}:new", project=projects[1])
+    with pytest.raises(tiflow.errors.InvalidArgument, match="names another project"):
+        admin.command(["true"], id=f"{projects[0]}:new", project=projects[1])
     first, second = clients.values()
     first.delete("order-42")
     assert second.get("order-42").state == "succeeded"
@@ -85,8 +87,8 @@ def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects:
 
 def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tuple[str, str], tenant: Tenant):
     spy, victim = map(tenant, projects)
-    own = spy.run_command(["true"], selectors=["never"])
-    victim.run_command(["true"], id="taken", selectors=["never"])
+    own = spy.command(["true"], selectors=["never"])
+    victim.command(["true"], id="taken", selectors=["never"])
     victim.schedules.create("taken", SPEC, "@yearly")
     calls: list[Callable[[str], object]] = [
         spy.get,
@@ -94,9 +96,9 @@ def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tupl
         spy.clone,
         spy.start,
         spy.schedules.trigger,
-        lambda id: spy.cancel(id, uid=own.uid),
-        lambda id: spy.signal(id, "go"),
-        lambda id: spy.submit(SPEC, from_job=id),
+        lambda id: spy.job(id, uid=own.uid).cancel(),
+        lambda id: spy.job(id).signal("go"),
+        lambda id: spy.start(SPEC, from_job=id),
     ]
 
     def error(call: Callable[[str], object], id: str) -> str:
@@ -107,7 +109,7 @@ def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tupl
     for call in calls:
         for prefix in ("", f"{projects[1]}:"):
             assert error(call, f"{prefix}taken") == error(call, f"{prefix}free")
-    spy.run_command(["true"], id="taken-20990101T000000Z", selectors=["never"])
+    spy.command(["true"], id="taken-20990101T000000Z", selectors=["never"])
 
 
 def test_a_submission_token_of_one_project_does_not_affect_another(projects: tuple[str, str], tenant: Tenant):
@@ -136,10 +138,10 @@ def test_deployed_functions_with_their_children_and_follow_ups_stay_in_their_pro
 
     for name, client in zip(projects, clients, strict=True):
         job = client.function("nightly").options(id="run").start()
-        assert job.result(timeout_s=LONG_S) == name
-        assert (client.get("child").parent, job.steps().steps[0].child) == ("run", "child")
+        assert job.result(timeout=LONG_S) == name
+        assert (client.job("child").info().parent, steps_of(job).steps[0].child) == ("run", "child")
         follow_up = eventually(lambda job=job: job.info().follow_up)
-        assert (follow_up.id.partition("-")[0], client.get(follow_up.id).project) == ("run.on", name)
+        assert (follow_up.id.partition("-")[0], client.job(follow_up.id).info().project) == ("run.on", name)
         assert [one.name for one in client.schedules.list()] == ["nightly"]
     with pytest.raises(tiflow.NotFound):
         admin.function("nightly").start()
@@ -157,9 +159,9 @@ def test_rest_and_the_hints_of_commands_name_the_right_job(
 
     monkeypatch.setenv("TIFLOW_PROJECT", name)
     client = cluster.client()
-    assert [job.id for job in client.list(search="same")] == ["default:same", "same"]
-    with pytest.raises(tiflow.FailedPrecondition, match="`tiflow job retry default:same`"):
-        client.restart("default:same")
+    assert [job.id for job in client.jobs(search="same")] == ["default:same", "same"]
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="`tiflow job retry default:same`"):
+        client.job("default:same").retry()
 
     (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nattempts = 1\n')
     done = cluster.cli("job", "run", "fails.toml", "--id", "fails", "--project", name)
@@ -176,28 +178,28 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     for project in projects:
         admin.secrets.put(f"{project}/db", "hunter2")
         admin.schedules.create("nightly", SPEC, "@yearly", project=project)
-        archived(admin, admin.run_command(["true"], id="archived", project=project))
+        archived(admin, admin.command(["true"], id="archived", project=project))
     value = old.put(os.urandom(200_000))
     assert len(value.get()) == 200_000
-    waiting = old.run_command(["true"], id="waiting", selectors=["never"])
-    with pytest.raises(tiflow.FailedPrecondition, match="cancel them first"):
+    waiting = old.command(["true"], id="waiting", selectors=["never"])
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="cancel them first"):
         admin.projects.delete(name)
-    assert old.whoami().projects == (name,)
+    assert old.admin.whoami().projects == (name,)
     waiting.cancel()
 
     admin.projects.delete(name)
     admin.projects.set(name)
 
-    with pytest.raises(tiflow.Unauthenticated, match="project that has been deleted"):
-        old.whoami()
-    assert both.whoami().projects == (other,)
+    with pytest.raises(tiflow.errors.Unauthenticated, match="project that has been deleted"):
+        old.admin.whoami()
+    assert both.admin.whoami().projects == (other,)
     assert not [token for token in admin.tokens.list() if name in token.projects]
     assert [secret.name for secret in admin.secrets.list()] == [f"{other}/db"]
     new = tenant(name)
     assert (list(new.list()), new.schedules.list()) == ([], ())
-    assert not [event for event in new.cluster_events(tail=10_000) if event.project]
+    assert not [event for event in new.admin.cluster_events(tail=10_000) if event.project]
     for id in ("archived", "waiting"):
-        new.run_command(["true"], id=id, selectors=["never"])
+        new.command(["true"], id=id, selectors=["never"])
     assert [both.get("archived").state, both.schedules.get("nightly").project] == ["succeeded", other]
     blobs = api.FindBlobs(name, tuple(value._package.blobs()))
     eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
@@ -216,11 +218,11 @@ def test_a_deleted_project_leaves_no_expired_job_in_the_metadata_database(tmp_pa
         admin = cluster.client()
         for name in ("a", "a.b", "b"):
             admin.projects.set(name)
-            admin.run_command(["true"], id="old", project=name).cancel()
-        eventually(lambda: (status := admin.cluster_status()).pruned == 3 and not status.archived, within_s=30)
+            admin.command(["true"], id="old", project=name).cancel()
+        eventually(lambda: (status := admin.admin.cluster_status()).pruned == 3 and not status.archived, within_s=30)
 
         admin.projects.delete("a")
         admin.projects.set("a")
 
-        assert [job.id for job in admin.list()] == ["b:old", "a.b:old"]
+        assert [job.id for job in admin.jobs()] == ["b:old", "a.b:old"]
         eventually(lambda: ids(mirror) == ["a.b:old", "b:old"])

@@ -9,6 +9,7 @@ from pathlib import Path
 from time import time_ns
 
 import grpc
+from tests.support.calls import start_map
 import pytest
 from cryptography import x509
 
@@ -50,18 +51,18 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     cluster = new_cluster(masters=3, executors=2, tls=True)
-    results = cluster.client().run_python("operator:neg", list(range(200)))
+    results = start_map(cluster.client(), "operator:neg", list(range(200)))
     assert sorted(one.value for one in results.results()) == [-i for i in reversed(range(200))]
     mark = tmp_path / "mark"
-    job = cluster.client().run_command(["sh", "-c", f"echo x >> {mark}; test $(wc -l < {mark}) -gt 1 || sleep 60"])
+    job = cluster.client().command(["sh", "-c", f"echo x >> {mark}; test $(wc -l < {mark}) -gt 1 || sleep 60"])
     eventually(mark.exists)
 
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader()
-    running = next(one.name for one in cluster.client().executors() if one.running)
+    running = next(one.name for one in cluster.client().admin.executors() if one.running)
     cluster.kill(running)  # its guardian reports it over TLS, too, so that the leader does not wait for the lease
 
-    assert job.wait(timeout_s=30).state == "succeeded"
+    assert job.wait(timeout=30).state == "succeeded"
     assert "reported to the leader: expired" in eventually(lambda: cluster.log(running))
     assert cluster.cli("raft", "status", check=True).stdout
 
@@ -74,10 +75,10 @@ def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Clus
     plain = tiflow.Client(secure.master_addrs, refused_s=0.5)
     foreign = tiflow.Client(secure.master_addrs, refused_s=0.5, **other._asdict())
 
-    with plain, pytest.raises(tiflow.InvalidArgument, match="ca-path: is missing"):
-        plain.executors()
+    with plain, pytest.raises(tiflow.errors.InvalidArgument, match="ca-path: is missing"):
+        plain.admin.executors()
     with foreign, pytest.raises(Unavailable, match=r"(?i)certificate"):
-        foreign.executors()
+        foreign.admin.executors()
 
 
 def test_a_master_with_a_certificate_for_another_host_is_refused(secure: Cluster):
@@ -96,18 +97,18 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     """This holds also if a follower forwards the call, or if a client claims another name."""
     leader = secure.wait_leader()
     follower = next(name for name in secure.masters if name != leader)
-    assert secure.client().cluster_status().format == FORMAT, "a new cluster has the newest format at once"
+    assert secure.client().admin.cluster_status().format == FORMAT, "a new cluster has the newest format at once"
     ada, guest = (certificates.issue(secure.certificates, named(name), [], days=1) for name in ("ada", "guest"))
     forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
 
     with tiflow.connect([secure.addresses[follower]], **ada._asdict()) as client:
-        client.run_command(["sleep", "600"], id="whose")
+        client.command(["sleep", "600"], id="whose")
     with open_channel(secure.addresses[leader], Tls(*guest), []) as channel:
         channel.unary_unary(api.path(api.CancelJob))(
             api.encode(api.CancelJob(id="whose")), timeout=60, metadata=forged
         )
 
-    history = {event.kind: event.by for event in secure.client().events("whose")}
+    history = {event.kind: event.by for event in secure.client().job("whose").history().events}
     assert (history["submitted"], history["canceling"]) == ("ada", "guest")
 
 
@@ -116,9 +117,9 @@ def test_only_clients_with_an_allowed_common_name_are_served(new_cluster: Callab
     cluster = new_cluster(masters=1, executors=1, tls=True, master_config=allowed)
     guest = certificates.issue(cluster.certificates, named("guest"), [], days=1)
 
-    assert cluster.client().run_command(PRINT).wait().state == "succeeded"
+    assert cluster.client().command(PRINT).wait().state == "succeeded"
     with tiflow.connect(cluster.master_addrs, **guest._asdict()) as client, pytest.raises(PermissionDenied) as caught:
-        client.executors()
+        client.admin.executors()
     assert "guest" in str(caught.value)
     assert "cert-allowed-cn" in str(caught.value)
 
@@ -139,7 +140,7 @@ def test_certificates_are_renewed_without_a_restart(new_cluster: Callable[..., C
     assert eventually(lambda: shown() != before)
     cluster.kill(cluster.wait_leader(), signal.SIGTERM)
     cluster.wait_leader()
-    assert cluster.client().run_command(PRINT).wait().state == "succeeded"
+    assert cluster.client().command(PRINT).wait().state == "succeeded"
 
 
 def test_http_uses_tls(secure: Cluster):

@@ -3,6 +3,9 @@
 from contextlib import suppress
 from pathlib import Path
 
+from tests.support.calls import failures
+from tests.support.calls import spec_of
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -34,16 +37,16 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
         packages = f"private @ http://{LOGIN}/{wheel}", f"private @ http://127.0.0.1:1/{wheel}?sig={SECRET}", "other"
         hook = {"url": f"http://{LOGIN}/?token={SECRET}", "attempts": 1}
         for package in packages:
-            admin.run_command(["true", package], env=[package], retry=once, on_failure=hook).wait(timeout_s=120)
-        large = admin.run_python("builtins:bytes", [1_000], retry=once)
-        assert large.wait(timeout_s=60).state == "succeeded"
-        eventually(lambda: sum(job.state == "failed" for job in viewer.list()) == 2 * len(packages))
+            admin.command(["true", package], env=[package], retry=once, on_failure=hook).wait(timeout=120)
+        large = start_map(admin, "builtins:bytes", [1_000], retry=once)
+        assert large.wait(timeout=60).state == "succeeded"
+        eventually(lambda: sum(job.state == "failed" for job in viewer.jobs()) == 2 * len(packages))
 
-        seen = [viewer.overview(), list(viewer.cluster_events()), viewer._masters.call(api.GetResultStore())]
+        seen = [viewer.admin.overview(), list(viewer.admin.cluster_events()), viewer._masters.call(api.GetResultStore())]
         seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("cluster", "status").stdout]
-        for job in viewer.list():
-            seen += [viewer.get(job.id), viewer.spec(job.id), viewer.errors(job.id), viewer.tasks(job.id)]
-            seen.append(viewer.failures(job.id))
+        for job in viewer.jobs():
+            seen += [viewer.job(job.id).info(), spec_of(viewer.job(job.id)), viewer.job(job.id).info(details=True).errors, viewer.job(job.id).tasks()]
+            seen.append(failures(viewer.job(job.id)))
             with suppress(tiflow.NotFound):  # it has no output
                 seen.append(list(viewer.job(job.id).logs()))
 

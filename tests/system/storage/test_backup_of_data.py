@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -87,14 +88,14 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     client.secrets.put("default/card", "4242")
     old.cli("deploy", str(checkout / "shop.py"), check=True)
     client.function("order").options(id="a").start("a", os.urandom(200_000))
-    eventually(lambda: any("signal pay" in one for one in client.get("payment-a").waiting), retry=(tiflow.NotFound,))
+    eventually(lambda: any("signal pay" in one for one in client.job("payment-a").info().waiting), retry=(tiflow.NotFound,))
     items = [os.urandom(100).hex() for _ in range(400)]
-    client.run_python("builtins:len", items, id="items", selectors=["new"])
-    client.run_python("builtins:bytes", [100_000], id="ended").wait(timeout_s=60)
+    start_map(client, "builtins:len", items, id="items", selectors=["new"])
+    start_map(client, "builtins:bytes", [100_000], id="ended").wait(timeout=60)
     old.cli("cluster", "backup", str(backup), check=True)
     shutil.copytree(old.data_dir("m1") / "secret-keys", tmp_path / "keys/secret-keys")
-    client.signal("payment-a", "pay")
-    client.result("a")
+    client.job("payment-a").signal("pay")
+    client.job("a").result()
     charged = ledger.read_text().splitlines()
 
     old.kill_host("e1")
@@ -113,16 +114,16 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
         assert restore(new, name, backup, "--keys", tmp_path / "keys")[1]["result"] == "ok"
     client = new_cluster(new).client()
     new.add_executor("e9", labels={"new": "yes"})
-    client.signal("payment-a", "pay")
+    client.job("payment-a").signal("pay")
 
-    assert client.wait("a", timeout_s=60).state == "succeeded"
+    assert client.job("a").wait(timeout=60).state == "succeeded"
     assert len({line.split()[1] for line in charged}) == 3
     assert ledger.read_text().splitlines() == charged
-    assert [result.value for result in client.results("items")] == [200] * 400
+    assert list(client.job("items").results()) == [200] * 400
     assert client.function("report").start().result() == "all is well"
     with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
-        list(client.results("ended"))
-    assert client.get("ended").state == "succeeded"
+        list(client.job("ended").results())
+    assert client.job("ended").info().state == "succeeded"
 
 
 def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
@@ -130,9 +131,9 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
 ):
     old = new_cluster(masters=1, executors=1, tls=True)
     client = old.client()
-    client.run_python("builtins:len", [os.urandom(700_000)], id="on-master", selectors=["new"])
+    start_map(client, "builtins:len", [os.urandom(700_000)], id="on-master", selectors=["new"])
     (on_master,) = blob_files(old, "m1")
-    client.run_python("builtins:len", [os.urandom(1_300_000)], id="on-executor", selectors=["new"])
+    start_map(client, "builtins:len", [os.urandom(1_300_000)], id="on-executor", selectors=["new"])
     old.kill("m1", signal.SIGTERM)
     (on_executor,) = (path for path in blob_files(old, "m1") if path != on_master)
     on_executor.write_bytes(bytes(on_executor.stat().st_size))
@@ -156,7 +157,7 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     client = new_cluster(new).client()
     new.add_executor("e9", labels={"new": "yes"})
     for job, size in (("on-master", 700_000), ("on-executor", 1_300_000)):
-        assert [result.value for result in client.results(job)] == [size]
+        assert list(client.job(job).results()) == [size]
 
 
 def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
@@ -190,13 +191,13 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     first = GroupSpec("first", Command(("touch", "out")), outputs=("out",))
     second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
     for policy in ("rerun", "fail"):
-        client.submit(JobSpec(policy, (first, second), on_lost_result=policy))
-    eventually(lambda: client.get("rerun").groups[0].succeeded and client.get("fail").groups[0].succeeded)
-    client.run_python("builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
+        client.start(JobSpec(policy, (first, second), on_lost_result=policy))
+    eventually(lambda: client.job("rerun").info().groups[0].succeeded and client.job("fail").info().groups[0].succeeded)
+    start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
         path.unlink()
 
-    eventually(lambda: "lacks data" in client.cluster_status().metadata.backup_error)
+    eventually(lambda: "lacks data" in client.admin.cluster_status().metadata.backup_error)
     seen = set(directory.glob("*.incomplete.backup"))
     eventually(lambda: seen.isdisjoint(directory.iterdir()))
     cluster.kill("m1")

@@ -11,6 +11,8 @@ from itertools import repeat
 from pathlib import Path
 
 import numpy as np
+from tests.support.calls import start
+from tests.support.calls import start_map
 import pytest
 
 import tiflow
@@ -33,10 +35,10 @@ def client(cluster: Cluster) -> Iterator[tiflow.Client]:
     """Each test must leave nothing behind when its jobs are deleted and its client is closed."""
     with cluster.client() as client:
         yield client
-        for job in client.list():
-            client.cancel(job.id)
-            client.wait(job.id)
-            client.delete(job.id)
+        for job in client.jobs():
+            client.job(job.id).cancel()
+            client.job(job.id).wait()
+            client.job(job.id).delete()
     gc.collect()
     eventually(lambda: not stores.holders(cluster))
 
@@ -119,7 +121,7 @@ def test_a_future_is_replaced_by_its_value_or_passes_on_its_error(client: tiflow
     assert total.result(0) == 111
     assert type(failed.exception(0)) is ZeroDivisionError
     assert type(after_canceled.exception(0)) is CancelledError
-    assert client.run(partial(divmod, total), parts[1]) == (11, 1)
+    assert start(client, partial(divmod, total), parts[1]).result() == (11, 1)
 
 
 def test_a_large_result_goes_from_executor_to_executor(
@@ -205,7 +207,7 @@ def test_a_forged_page_fails_only_its_task(client: tiflow.Client):
     with client._new_upload("default") as upload:
         pages = (Attachment(upload.add(page), "items", 0, 1),)
         upload.flush()
-        job = client.submit(JobSpec("", (GroupSpec("main", Command(("echo", "{item}")), attachments=pages),)))
+        job = client.start(JobSpec("", (GroupSpec("main", Command(("echo", "{item}")), attachments=pages),)))
 
     with pytest.raises(tiflow.TaskFailed, match=r"items\[0\].* must have at most 50000 keys and values"):
         list(job.results())
@@ -213,23 +215,23 @@ def test_a_forged_page_fails_only_its_task(client: tiflow.Client):
 
 def test_long_lists_of_items_are_pages_whose_items_are_still_shown(cluster: Cluster, client: tiflow.Client):
     before, items = stores.log_bytes(cluster), [f"{number:0>90}" for number in range(50_000)]
-    job = client.run_python(int, items)
+    job = start_map(client, int, items)
     assert stores.log_bytes(cluster) - before < 500_000
-    assert [result.value for result in job.results()] == list(range(50_000))
-    assert [task.item for task in client.tasks(job.id, group="main", start=40_000, limit=2)] == items[40_000:40_002]
+    assert list(job.results()) == list(range(50_000))
+    assert [task.item for task in client.job(job.id).tasks(group="main", start=40_000, limit=2)] == items[40_000:40_002]
 
     items = [letter * 30_000 for letter in "abc"]
-    job = client.run_command(["printf", "%.2s", "{item}"], items=items, result="stdout")
-    assert [result.value for result in job.results()] == ["aa", "bb", "cc"]
-    assert [result.value for result in client.clone(job.id).results()] == ["aa", "bb", "cc"]
+    job = client.command(["printf", "%.2s", "{item}"], items=items, result="stdout")
+    assert list(job.results()) == ["aa", "bb", "cc"]
+    assert list(client.start(from_job=job.id).results()) == ["aa", "bb", "cc"]
 
 
 def test_items_may_be_large_or_handles(cluster: Cluster, client: tiflow.Client):
     data, handle = os.urandom(2 * MIB), client.put("stored")
     items = [data, handle, np.ones(20_000), data, "plain"]
 
-    assert list(client.map(len, items)) == [2 * MIB, 6, 20_000, 2 * MIB, 5]
-    assert list(client.map(bytes.__getitem__, repeat(data), range(30))) == list(data[:30])
+    assert list(start_map(client, len, items).results()) == [2 * MIB, 6, 20_000, 2 * MIB, 5]
+    assert list(start_map(client, bytes.__getitem__, repeat(data), range(30)).results()) == list(data[:30])
     assert len(stores.files(cluster, "e1", MIB)) == 1
 
 
@@ -239,7 +241,7 @@ def test_the_quota_refuses_data_until_other_data_is_released(client: tiflow.Clie
         refused = pool.submit(len, bytes(50 * MIB)).exception(LONG_S)
         assert pool.submit(len, bytes(MIB)).result(LONG_S) == MIB
 
-    assert isinstance(refused, tiflow.ResourceExhausted)
+    assert isinstance(refused, tiflow.errors.ResourceExhausted)
     assert "the arguments (50 MiB) cannot be sent: project default may keep 100 MiB" in str(refused)
     del handle
     client.put(bytes(50 * MIB))
@@ -249,12 +251,12 @@ def test_handles_that_cannot_be_used_are_named(cluster: Cluster, client: tiflow.
     client.projects.set("other")
     with cluster.client() as other:
         closed = other.put(bytes(1_000))
-        assert client.run(len, closed) == 1_000
-    with pytest.raises(tiflow.FailedPrecondition, match="its client was closed; put the value again"):
-        client.run(len, closed)
-    with pytest.raises(tiflow.InvalidArgument, match=r"in project other>: belongs to another project"):
-        client.run(len, client.put("x", project="other"))
-    with pytest.raises(tiflow.InvalidArgument, match="contains a handle"):
+        assert start(client, len, closed).result() == 1_000
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="its client was closed; put the value again"):
+        start(client, len, closed).result()
+    with pytest.raises(tiflow.errors.InvalidArgument, match=r"in project other>: belongs to another project"):
+        start(client, len, client.put("x", project="other")).result()
+    with pytest.raises(tiflow.errors.InvalidArgument, match="contains a handle"):
         client.put([client.put("x")])
     with pytest.raises(tiflow.NotFound, match="project nothing not found"):
         client.put(bytes(MIB), project="nothing")

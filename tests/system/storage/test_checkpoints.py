@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -18,8 +19,8 @@ def test_checkpoints_survive_the_leader_and_are_deleted_with_the_job(
     url = mysql.create_database("checkpoints")
     cluster = new_cluster(masters=3, executors=1, metadata_url=url)
     client = cluster.client()
-    job = client.run_command(["sleep", "600"], id="j")
-    first = client.checkpoints("j", attempt=1, uid=job.uid)
+    job = client.command(["sleep", "600"], id="j")
+    first = job_module.checkpoints(client.job("j", uid=job.uid), attempt=1)
     first.put("epoch", b"1")
     first.put("shard/0", b"x" * 100_000)
     first.put("shard/1", b"")
@@ -29,14 +30,14 @@ def test_checkpoints_survive_the_leader_and_are_deleted_with_the_job(
     leader = cluster.wait_leader()
     cluster.kill(leader)
     first.put("epoch", b"2")
-    second = client.checkpoints("j", attempt=2)
+    second = job_module.checkpoints(client.job("j"), attempt=2)
     assert second.get("epoch") == b"2"
     with pytest.raises(FailedPrecondition, match="attempt 1 of the job master has been replaced by attempt 2"):
         first.put("epoch", b"late")
-    worker = client.checkpoints("j", attempt=1, holder="worker-0")
+    worker = job_module.checkpoints(client.job("j"), attempt=1, holder="worker-0")
     worker.put("worker-0/offset", b"7")
     second.delete("shard/1")
-    read_only = client.checkpoints("j")
+    read_only = job_module.checkpoints(client.job("j"))
     assert [(one.key, one.size) for one in read_only.list()] == [
         ("epoch", 1),
         ("shard/0", 100_000),
@@ -46,12 +47,12 @@ def test_checkpoints_survive_the_leader_and_are_deleted_with_the_job(
     with pytest.raises(InvalidArgument, match="attempt = 0"):
         read_only.put("epoch", b"3")
     with pytest.raises(NotFound):
-        client.checkpoints("other", attempt=1).get("k")
+        job_module.checkpoints(client.job("other"), attempt=1).get("k")
 
-    client.cancel("j")
-    client.wait("j", timeout_s=20)
-    client.delete("j")
-    again = client.run_command(["true"], id="j")
-    eventually(lambda: client.checkpoints("j", attempt=1, uid=again.uid).get("epoch") is None)
+    client.job("j").cancel()
+    client.job("j").wait(timeout=20)
+    client.job("j").delete()
+    again = client.command(["true"], id="j")
+    eventually(lambda: job_module.checkpoints(client.job("j", uid=again.uid), attempt=1).get("epoch") is None)
     with pytest.raises(NotFound):
-        client.checkpoints("j", attempt=2, uid=job.uid).put("epoch", b"late")
+        job_module.checkpoints(client.job("j", uid=job.uid), attempt=2).put("epoch", b"late")

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import Cluster, channel_of, eventually
@@ -55,26 +57,26 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     cluster = new_cluster(masters=3, executors=1, slots=2, metadata_url=url, master_config=config)
     client = cluster.client()
     ran, go = tmp_path / "ran", tmp_path / "go"
-    done = client.run_python("operator:neg", [1, 2, 3], id="done")
-    assert [result.value for result in done.results()] == [-1, -2, -3]
-    half = client.run_command([sys.executable, "-c", MARK, str(ran), str(go)], id="half")
+    done = start_map(client, "operator:neg", [1, 2, 3], id="done")
+    assert list(done.results()) == [-1, -2, -3]
+    half = client.command([sys.executable, "-c", MARK, str(ran), str(go)], id="half")
     eventually(ran.exists)
-    client.checkpoints("half", attempt=3).put("epoch", b"7")
+    job_module.checkpoints(client.job("half"), attempt=3).put("epoch", b"7")
     was_paused = tmp_path / "was-paused"
-    client.run_command(["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
-    client.pause("paused")
+    client.command(["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
+    client.job("paused").pause()
     was_paused.touch()
-    eventually(lambda: client.get("paused").state == "paused")
-    client.run_command(["sleep", "600"], count=5, id="canceled")
-    client.cancel("canceled")
-    client.run_command(["true"], id="gone")
-    client.wait("gone", timeout_s=20)
-    client.delete("gone")
+    eventually(lambda: client.job("paused").info().state == "paused")
+    client.command(["sleep", "600"], count=5, id="canceled")
+    client.job("canceled").cancel()
+    client.command(["true"], id="gone")
+    client.job("gone").wait(timeout=20)
+    client.job("gone").delete()
     client.secrets.put("default/db", "password")
-    client.submit(
+    client.start(
         JobSpec("secretive", (GroupSpec("g", Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1}),))
     )
-    lost_id = client.cluster_status().cluster_id
+    lost_id = client.admin.cluster_status().cluster_id
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
     lose_all_disks(cluster)
@@ -84,36 +86,36 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     own_server.start()
 
     eventually(lambda: "jobs_restored" in logs(cluster), within_s=30)
-    eventually(lambda: client.cluster_status().metadata.state == "available", within_s=30)
-    assert client.cluster_status().cluster_id != lost_id
+    eventually(lambda: client.admin.cluster_status().metadata.state == "available", within_s=30)
+    assert client.admin.cluster_status().cluster_id != lost_id
     with pytest.raises(FailedPrecondition, match="has no results"):
-        list(client.results("done"))
-    assert (client.get("done").uid, client.get("done").state) == (done.uid, "succeeded")
+        list(client.job("done").results())
+    assert (client.job("done").info().uid, client.job("done").info().state) == (done.uid, "succeeded")
     assert "job_cannot_continue" in logs(cluster)
-    assert client.get("secretive").state == "paused"
+    assert client.job("secretive").info().state == "paused"
     assert "job secretive cannot continue after the restore: its secrets" in cluster.cli("status").stdout
-    assert client.get("half").uid > half.uid + 1_000_000
-    assert client.get("paused").state == "paused"
+    assert client.job("half").info().uid > half.uid + 1_000_000
+    assert client.job("paused").info().state == "paused"
     with pytest.raises(NotFound):
-        client.get("gone")
+        client.job("gone").info()
     cluster.wait_executors(1, within_s=30)
     eventually(lambda: len(ran.read_text()) == 2, within_s=40)
-    assert client.checkpoints("half", attempt=1).get("epoch") == b"7", "the numbers of attempts start over"
+    assert job_module.checkpoints(client.job("half"), attempt=1).get("epoch") == b"7", "the numbers of attempts start over"
     go.write_text("")
-    assert client.wait("half", timeout_s=40).state == "succeeded"
+    assert client.job("half").wait(timeout=40).state == "succeeded"
     assert len(ran.read_text()) == 2, "it ran exactly once more"
-    assert client.wait("canceled", timeout_s=20).state == "canceled"
-    client.resume("paused")
-    assert client.wait("paused", timeout_s=20).state == "succeeded"
-    kinds = [event.kind for event in client.events("half")]
+    assert client.job("canceled").wait(timeout=20).state == "canceled"
+    client.job("paused").resume()
+    assert client.job("paused").wait(timeout=20).state == "succeeded"
+    kinds = [event.kind for event in client.job("half").history().events]
     assert kinds == ["submitted", "started", "restored", "started", "ended"]
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+    assert client.command(["true"]).wait(timeout=20).state == "succeeded"
 
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.restart(leader)  # still with --restore-from-metadata
     cluster.wait_leader()
-    assert client.get("half").state == "succeeded"
+    assert client.job("half").info().state == "succeeded"
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
 
@@ -126,7 +128,7 @@ def test_a_lost_data_directory_is_not_replaced_silently(
     config = {"metadata": {"on-lost-data": choice}}
     cluster = new_cluster(masters=1, executors=0, metadata_url=f"sqlite:///{database}/db", master_config=config)
     client = cluster.client()
-    client.run_command(["true"], id="waiting")
+    client.command(["true"], id="waiting")
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 
     lose_all_disks(cluster)
@@ -146,7 +148,7 @@ def test_a_lost_data_directory_is_not_replaced_silently(
         assert "has unfinished jobs of another cluster (1)" in logs(cluster)
         restore(cluster)
     eventually(lambda: "jobs_restored" in logs(cluster))
-    assert not client.get("waiting").ended_at_ms
+    assert not client.job("waiting").info().ended_at_ms
 
 
 @pytest.mark.tier(2)
@@ -157,10 +159,10 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
     cluster = new_cluster(masters=1, executors=1, metadata_url=f"sqlite:///{tmp_path}/db", master_config=config)
     client, data = cluster.client(), bytes(range(256)) * 1_000
     cluster.cli("project", "set", "shop", check=True)
-    client.run_python(bytes, [data], id="copy", project="shop", selectors=["later"])
+    start_map(client, bytes, [data], id="copy", project="shop", selectors=["later"])
     work = (GroupSpec("g", Command(("true",)), selectors=(Selector("later", "exists"),)),)
     report = JobSpec("", (GroupSpec("g", Command(("touch", str(tmp_path / "reported")))),))
-    client.submit(JobSpec("work", work, project="shop", on_success=report))
+    client.start(JobSpec("work", work, project="shop", on_success=report))
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 
     lose_all_disks(cluster)
@@ -168,9 +170,9 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
     eventually(lambda: "jobs_restored" in logs(cluster))
     cluster.wait_executors(1, within_s=30)
     cluster.add_executor("e2", labels={"later": "1"})
-    client.resume("shop:copy")
+    client.job("shop:copy").resume()
 
-    assert [result.value for result in client.results("shop:copy")] == [data]
+    assert list(client.job("shop:copy").results()) == [data]
     eventually((tmp_path / "reported").exists, within_s=30)
 
 
@@ -179,16 +181,16 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
 ):
     one = new_cluster(masters=3, executors=1)
     client = one.client()
-    client.run_python("operator:neg", [1, 2], id="done").wait(timeout_s=20)
-    client.run_command(["sleep", "600"], count=2, id="running")
-    eventually(lambda: client.get("running").running)
+    start_map(client, "operator:neg", [1, 2], id="done").wait(timeout=20)
+    client.command(["sleep", "600"], count=2, id="running")
+    eventually(lambda: client.job("running").info().running)
     file = str(tmp_path / "online.backup")
     follower = next(name for name in one.masters if name != one.wait_leader())
     asked = one.addresses[follower]
     shown = one.cli("cluster", "backup", file, "--master-addrs", asked, "--json", check=True).stdout
     again = one.cli("cluster", "backup", file)
     assert (again.returncode, "use another file" in again.stderr) == (4, True)
-    client.run_command(["true"], id="later")
+    client.command(["true"], id="later")
     assert json.loads(shown)["jobs"] == 2
     assert Path(file).stat().st_mode & 0o777 == 0o600
     assert {one.data_dir(name).stat().st_mode & 0o777 for name in ("m1", "e1")} == {0o700}
@@ -199,21 +201,21 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
         two.cli("cluster", "restore", file, *where, check=True)
     with two:
         clone = two.client()
-        assert clone.cluster_status().cluster_id != client.cluster_status().cluster_id
-        assert [result.value for result in clone.results("done")] == [-1, -2]
+        assert clone.admin.cluster_status().cluster_id != client.admin.cluster_status().cluster_id
+        assert list(clone.job("done").results()) == [-1, -2]
         with pytest.raises(NotFound):
-            clone.get("later")
-        assert clone.get("running").uid == client.get("running").uid
+            clone.job("later").info()
+        assert clone.job("running").info().uid == client.job("running").info().uid
         # the executor of the first cluster is not affected
-        assert [(executor.state, executor.running) for executor in client.executors()] == [("alive", 1)]
+        assert [(executor.state, executor.running) for executor in client.admin.executors()] == [("alive", 1)]
         assert_foreign_executors_are_refused(two.master_addrs)
-        assert "stray" not in [executor.name for executor in clone.executors()]
+        assert "stray" not in [executor.name for executor in clone.admin.executors()]
         two.add_executor("e9")
-        clone.cancel("running")
-        assert clone.run_command(["true"], id="new").wait(timeout_s=30).state == "succeeded"
-    assert client.get("running").state == "running"
-    client.cancel("running")
-    client.wait("running", timeout_s=20)
+        clone.job("running").cancel()
+        assert clone.command(["true"], id="new").wait(timeout=30).state == "succeeded"
+    assert client.job("running").info().state == "running"
+    client.job("running").cancel()
+    client.job("running").wait(timeout=20)
 
 
 def assert_foreign_executors_are_refused(address: str) -> None:

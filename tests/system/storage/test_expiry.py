@@ -4,6 +4,8 @@ import sqlite3
 from contextlib import closing
 
 import pymysql
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
 import pytest
 
 import tiflow
@@ -34,10 +36,10 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST)
     )
     client = cluster.client()
-    client.run_command(["false"], id="failed", retries_max=0).wait(timeout_s=30)
-    client.run_python("operator:neg", [1], id="succeeded").wait(timeout_s=30)
-    eventually(lambda: client.cluster_status().archived == 2)
-    before = client.get("succeeded"), list(client.events("succeeded"))
+    client.command(["false"], id="failed", retries_max=0).wait(timeout=30)
+    start_map(client, "operator:neg", [1], id="succeeded").wait(timeout=30)
+    eventually(lambda: client.admin.cluster_status().archived == 2)
+    before = client.job("succeeded").info(), list(client.job("succeeded").history().events)
 
     url = mysql.create_database("added_later")
     for name in cluster.masters:
@@ -46,26 +48,26 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         cluster.restart(name)
         cluster.wait_leader()
     for id in ("large", "larger"):
-        client.run_command(["true"], id=id, selectors=["nowhere"])
-        client.checkpoints(id, attempt=1).put("key", bytes(100_000))
-        client.cancel(id)
+        client.command(["true"], id=id, selectors=["nowhere"])
+        job_module.checkpoints(client.job(id), attempt=1).put("key", bytes(100_000))
+        client.job(id).cancel()
 
     for name in cluster.masters:
         eventually(lambda name=name: archived_ids(cluster, name) == ["larger"], within_s=30)
-    assert [job.id for job in client.list()] == ["larger", "large", "succeeded", "failed"]
-    assert (client.get("succeeded"), list(client.events("succeeded"))) == before
-    assert client.wait("failed", timeout_s=30).error
-    assert client.tasks("succeeded")
-    assert client.checkpoints("large").get("key") == bytes(100_000)
-    for needs_masters in (lambda: list(client.results("succeeded")), lambda: client.retry("failed")):
-        with pytest.raises(tiflow.FailedPrecondition, match="has expired on the masters"):
+    assert [job.id for job in client.jobs()] == ["larger", "large", "succeeded", "failed"]
+    assert (client.job("succeeded").info(), list(client.job("succeeded").history().events)) == before
+    assert client.job("failed").wait(timeout=30).error
+    assert client.job("succeeded").tasks()
+    assert job_module.checkpoints(client.job("large")).get("key") == bytes(100_000)
+    for needs_masters in (lambda: list(client.job("succeeded").results(details=True)), lambda: client.job("failed").retry()):
+        with pytest.raises(tiflow.errors.FailedPrecondition, match="has expired on the masters"):
             needs_masters()
-    assert client.run_command(["true"], id="failed").wait(timeout_s=30).state == "succeeded"
+    assert client.command(["true"], id="failed").wait(timeout=30).state == "succeeded"
     only_failed = {"action": "delete", "filter": {"state": ["failed"]}, "expect": 1}
     assert not Http.of(cluster, "m1")("POST", "jobs/bulk", only_failed)["errors"]
-    assert [job.state for job in client.list() if job.id == "failed"] == ["succeeded"], "only the older job matches"
-    newer = client.run_command(["true"], id="large")
-    newer.wait(timeout_s=30)
+    assert [job.state for job in client.jobs() if job.id == "failed"] == ["succeeded"], "only the older job matches"
+    newer = client.command(["true"], id="large")
+    newer.wait(timeout=30)
     row = f"SELECT uid FROM added_later.jobs WHERE uid = {newer.uid} AND state = 'succeeded'"
     eventually(lambda: mysql.execute(row))
     with pymysql.connect(user="root", unix_socket=str(mysql.socket_path)) as locker:
@@ -73,10 +75,10 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         newer.delete()
         with pytest.raises(tiflow.NotFound):
             newer.delete()  # a repeated deletion must not hit the older job
-        assert client.get("large").state == "canceled"
-    client.delete("succeeded")
+        assert client.job("large").info().state == "canceled"
+    client.job("succeeded").delete()
     with pytest.raises(tiflow.NotFound):
-        client.get("succeeded")
+        client.job("succeeded").info()
     eventually(lambda: not mysql.execute("SELECT uid FROM added_later.jobs WHERE id = 'succeeded'"))
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
 
+from tests.support.calls import start_map
 import pytest
 import sqlalchemy as sa
 
@@ -36,8 +37,8 @@ def wait_for_effects(books: Path, count: int) -> None:
 
 
 def finish(client: Client) -> None:
-    client.signal("payment", "end")
-    assert client.wait("order", timeout_s=60).state == "succeeded"
+    client.job("payment").signal("end")
+    assert client.job("order").wait(timeout=60).state == "succeeded"
 
 
 def shift_fence(url: str, by_ms: int) -> None:  # noqa: F811
@@ -60,12 +61,12 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     one = new_cluster(masters=1, executors=1, slots=4, metadata_url=url, master_config=config)
     client = one.client()
     submit(client, as_job(payments.order.options(id="order")), (str(books),), {})
-    client.run_python(f"{payments.__name__}:charge_and_wait", [str(books)] * 2, id="plain")
+    start_map(client, f"{payments.__name__}:charge_and_wait", [str(books)] * 2, id="plain")
     wait_for_effects(books, 2)
     one.cli("cluster", "backup", str(file), check=True)
-    client.signal("order", "go")
+    client.job("order").signal("go")
     wait_for_effects(books, EFFECTS)
-    eventually(lambda: [job.state for job in client.list() if job.id.startswith("fee-")] == ["succeeded"])
+    eventually(lambda: [job.state for job in client.jobs() if job.id.startswith("fee-")] == ["succeeded"])
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
 
     lose_all_disks(one)
@@ -77,8 +78,8 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     shift_fence(url, -DAY_MS)
     restore(one)
     eventually(lambda: "jobs_restored" in logs(one), within_s=30)
-    client.resume("order")
-    client.signal("order", "go")
+    client.job("order").resume()
+    client.job("order").signal("go")
     wait_for_effects(books, 2 * EFFECTS)
     finish(client)
     one.kill_host("e1")
@@ -88,7 +89,7 @@ def test_keys_stay_and_fences_rise_after_a_rebuild_and_after_a_restore(
     two.cli("cluster", "restore", str(file), *where, "--peers", two.master_addrs, check=True)
     with two:
         two.add_executor("e1", data_dir=one.data_dir("e1"))
-        two.client().signal("order", "go")
+        two.client().job("order").signal("go")
         wait_for_effects(books, 3 * EFFECTS)
         finish(two.client())
 
@@ -112,7 +113,7 @@ def test_the_tasks_of_a_run_keep_their_keys_although_it_finds_other_items_after_
         lines.write_text("".join(f"{books} {customer}\n" for customer in customers))
         client = cluster.client()
         job = client._masters.call(api.TriggerSchedule("bill", "token", round(time.time() * 1_000)))
-        assert client.wait(job.id, timeout_s=60).state == "succeeded"
+        assert client.job(job.id).wait(timeout=60).state == "succeeded"
 
     one = new_cluster(masters=1, executors=1)
     one.client().schedules.create("bill", JobSpec("", (group,)), "0 0 29 2 *")

@@ -12,12 +12,12 @@ def test_a_task_does_not_start_if_outputs_are_lost(new_cluster):
     groups = [{"name": "a", "argv": ["touch", "file"], "count": 2, "outputs": ["*"]}]
     groups += [{"name": "wait", "argv": ["true"], "after": ["a"], "selectors": ["late"]}]
     groups += [{"name": "b", "argv": ["true"], "after": ["a", "wait"], "inputs": [{"group": "a"}]}]
-    job = cluster.client().submit(parse_job({"group": groups, "on-lost-result": "fail"}, "job", None))
+    job = cluster.client().start(parse_job({"group": groups, "on-lost-result": "fail"}, "job", None))
     eventually(lambda: job.info().succeeded == 2)
 
     (lost,) = cluster.directory.glob(f"**/files/{job.uid}/a/1.1")
     shutil.rmtree(lost)
     cluster.add_executor("late", labels={"late": "yes"})
 
-    (ended,) = (one for one in job.results(outcomes=True) if one.group == "b")
+    (ended,) = (one for one in job.results(details=True) if one.group == "b")
     assert re.search(r"output files of group a are incomplete: executor e. has lost those of task 1", ended.error)

@@ -20,11 +20,11 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster,
     """A cluster, and the data directory of its killed master m1, which has a snapshot and later entries."""
     with Cluster(executors=1) as cluster:
         client = cluster.client()
-        client.run_command(["true"], count=3).wait(timeout_s=20)
+        client.command(["true"], count=3).wait(timeout=20)
         cluster.cli("raft", "snapshot", check=True)
         eventually(lambda: all(status.snapshot_index for status in cluster.status().values()))
         for _ in range(5):
-            client.run_command(["true"]).wait(timeout_s=20)
+            client.command(["true"]).wait(timeout=20)
         applied = max(status.applied_index for status in cluster.status().values())
         eventually(lambda: cluster.status()["m1"].applied_index >= applied)
         cluster.kill("m1")

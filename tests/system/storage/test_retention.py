@@ -7,6 +7,9 @@ from signal import SIGTERM
 from typing import Any
 from uuid import uuid4
 
+from tests.support.calls import failures
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -30,24 +33,24 @@ TRUE = (GroupSpec("main", Command(("true",))),)
 
 
 def archive(cluster: Cluster, client: Client, jobs: int) -> None:
-    total = client.cluster_status().pruned + jobs
+    total = client.admin.cluster_status().pruned + jobs
     (cluster.directory / "archive-now").touch()
-    eventually(lambda: client.cluster_status().pruned == total, within_s=20)
+    eventually(lambda: client.admin.cluster_status().pruned == total, within_s=20)
     (cluster.directory / "archive-now").unlink()
 
 
 def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
     """Return what a user can read."""
-    pages = [client.list(limit=2)]
+    pages = [client.jobs(limit=2)]
     while pages[-1].next:
-        pages.append(client.list(limit=2, before_uid=pages[-1].next))
+        pages.append(client.jobs(limit=2, before_uid=pages[-1].next))
     lines = cluster.get("m1").encode().splitlines(keepends=True)
     metrics = [line for line in lines if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_"))]
-    found = {"pages": pages, "failed": client.list(state="failed"), "metrics": metrics}
-    found |= {"counts": client.cluster_status().jobs, "schedules": client.schedules.list()}
-    for id in (job.id for job in client.list() if job.ended):
-        found[id] = client.get(id), client.cancel(id), client.tasks(id), client.story(id), client.failures(id)
-        found[id] += list(client.events(id)), list(client.history(id))
+    found = {"pages": pages, "failed": client.jobs(state="failed"), "metrics": metrics}
+    found |= {"counts": client.admin.cluster_status().jobs, "schedules": client.schedules.list()}
+    for id in (job.id for job in client.jobs() if job.ended):
+        found[id] = client.job(id).info(), client.job(id).cancel(), client.job(id).tasks(), client.job(id).history(), failures(client.job(id))
+        found[id] += list(client.job(id).history().events), list(job_module.task_ends(client.job(id)))
     return found
 
 
@@ -60,57 +63,57 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     )
     client, mended = cluster.client(), cluster.directory / "mended"
     values = [os.urandom(40) for _ in range(700)]
-    good = client.run_python("builtins:bytes", values, id="good")
+    good = start_map(client, "builtins:bytes", values, id="good")
     good.wait()
     script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
-    bad = client.run_command(["sh", "-c", script], count=2, id="bad", retries_max=0)
-    large = client.run_python("builtins:bytes", [9_000], id="large")
+    bad = client.command(["sh", "-c", script], count=2, id="bad", retries_max=0)
+    large = start_map(client, "builtins:bytes", [9_000], id="large")
     submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)
     client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *")
     client.schedules.trigger("s")
-    for job in client.list():
-        client.wait(job.id, timeout_s=20)
-    client.run_command(["true"], id="waiting", selectors=["nowhere"])
+    for job in client.jobs():
+        client.job(job.id).wait(timeout=20)
+    client.command(["true"], id="waiting", selectors=["nowhere"])
     for key in ("kept", "deleted"):
-        client.checkpoints("bad", attempt=1).put(key, b"value")
+        job_module.checkpoints(client.job("bad"), attempt=1).put(key, b"value")
     before = everything(cluster, client)
 
     archive(cluster, client, 5)
 
     assert everything(cluster, client) == before
-    assert [result.value for result in good.results()] == values
+    assert list(good.results()) == values
     assert client._masters.call(submission).uid == repeated.uid
-    for job in client.list():
+    for job in client.jobs():
         with pytest.raises(AlreadyExists):
-            client.run_command(["true"], id=job.id)
+            client.command(["true"], id=job.id)
 
     with pytest.raises(FailedPrecondition, match="no task to retry"):
-        client.retry("good")
-    assert client.cluster_status().archived == 5
+        client.job("good").retry()
+    assert client.admin.cluster_status().archived == 5
     cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
     restored, archived = backup.verify(cluster.directory / "backup", cluster.directory / "restored")
     assert sum(restored.state.job_counts().values()) == 1 + archived
 
     mended.touch()
-    assert client.retry("bad").uid == bad.uid
-    assert (bad.wait(timeout_s=20).state, (cluster.directory / "ran").read_text()) == ("succeeded", "0\n1\n")
-    client.checkpoints("bad", attempt=1).delete("deleted")
+    assert client.job("bad").retry().uid == bad.uid
+    assert (bad.wait(timeout=20).state, (cluster.directory / "ran").read_text()) == ("succeeded", "0\n1\n")
+    job_module.checkpoints(client.job("bad"), attempt=1).delete("deleted")
     cluster.kill("e1", SIGTERM)
     cluster.add_executor("e2")
-    assert [result.value for result in large.results()] == [bytes(9_000)], "it has survived its executor"
+    assert list(large.results()) == [bytes(9_000)], "it has survived its executor"
     cluster.wait_executors(1)
-    eventually(lambda: client.get("waiting").waiting == before["pages"][0][0].waiting)
+    eventually(lambda: client.job("waiting").info().waiting == before["pages"][0][0].waiting)
     before = everything(cluster, client)
     archive(cluster, client, 1)
     assert everything(cluster, client) == before
-    assert [client.checkpoints("bad").get(key) for key in ("kept", "deleted")] == [b"value", None]
+    assert [job_module.checkpoints(client.job("bad")).get(key) for key in ("kept", "deleted")] == [b"value", None]
 
     for id in ("good", "bad", "repeated"):
-        client.delete(id)
+        client.job(id).delete()
         for call in (client.get, client.delete, client.retry):
             with pytest.raises(NotFound):
                 call(id)
     assert client._masters.call(submission).uid == repeated.uid
-    assert client.cluster_status().jobs == {"waiting": 1, "succeeded": 2}
-    assert client.run_command(["true"], id="bad").wait(timeout_s=20).uid > bad.uid
+    assert client.admin.cluster_status().jobs == {"waiting": 1, "succeeded": 2}
+    assert client.command(["true"], id="bad").wait(timeout=20).uid > bad.uid

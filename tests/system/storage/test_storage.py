@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from tests.support.calls import start_map
+from tiflow.client import job as job_module
 import pytest
 
 import tiflow
@@ -27,41 +29,41 @@ driver.Limits = functools.partial(driver.Limits, kept_entries=0)
 FAILING = """
 import msgspec, tiflow, tiflow.master.leader.scheduling_loop as leader, tiflow.master.archive.values as values
 leader.LIMITS = msgspec.structs.replace(leader.LIMITS, job_checkpoints_max=1)
-def fail(*_): raise tiflow.Unavailable("no answer")
+def fail(*_): raise tiflow.errors.Unavailable("no answer")
 values.Values.find = fail
 """
 
 
 def add_job(client: tiflow.Client, id: str) -> None:
     """Submit a job that never starts, with checkpoints and with more events than the state keeps."""
-    client.run_command(["true"], id=id, selectors=["nowhere"])
-    checkpoints = client.checkpoints(id, attempt=2)
+    client.command(["true"], id=id, selectors=["nowhere"])
+    checkpoints = job_module.checkpoints(client.job(id), attempt=2)
     for key, value in (("large", LARGE[1:]), ("large", LARGE), ("small", id.encode()), ("empty", b""), ("no", b"x")):
         checkpoints.put(key, value)
     checkpoints.delete("no")
     for _ in range(35):
-        client.pause(id)
-        client.resume(id)
+        client.job(id).pause()
+        client.job(id).resume()
 
 
 def fill(client: tiflow.Client) -> None:
     for id in ("active", "archived", "deleted"):
         add_job(client, id)
-    client.cancel("archived")
-    client.cancel("deleted")
-    client.run_python("builtins:len", [LARGE, os.urandom(1_500_000)], id="results").wait()
-    eventually(lambda: client.cluster_status().pruned == 3)
+    client.job("archived").cancel()
+    client.job("deleted").cancel()
+    start_map(client, "builtins:len", [LARGE, os.urandom(1_500_000)], id="results").wait()
+    eventually(lambda: client.admin.cluster_status().pruned == 3)
 
 
 def contents(client: tiflow.Client) -> dict[str, Any]:
     """Return what a user can read, after checking that attempt 1 is still fenced."""
-    with pytest.raises(tiflow.FailedPrecondition, match="replaced by attempt 2"):
-        client.checkpoints("active", attempt=1).put("small", b"late")
-    found: dict[str, Any] = {"values": [result.value for result in client.results("results")]}
-    for job in client.list():
-        checkpoints = client.checkpoints(job.id)
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="replaced by attempt 2"):
+        job_module.checkpoints(client.job("active"), attempt=1).put("small", b"late")
+    found: dict[str, Any] = {"values": list(client.job("results").results())}
+    for job in client.jobs():
+        checkpoints = job_module.checkpoints(client.job(job.id))
         values = {one: hash(checkpoints.get(one.key)) for one in checkpoints.list()}
-        found[job.id] = client.get(job.id).state, list(client.events(job.id)), values
+        found[job.id] = client.job(job.id).info().state, list(client.job(job.id).history().events), values
     return found
 
 
@@ -75,7 +77,7 @@ def lead(cluster: Cluster, client: tiflow.Client, name: str) -> None:
     eventually(lambda: (one := cluster.status().get(name)) and one.applied_index >= index and not one.learner)
     eventually(lambda: not cluster.status()[name].missing and len(files(cluster, name)) == 2)
     if cluster.wait_leader() != name:
-        client.transfer_leadership(name)
+        client.admin.transfer_leadership(name)
 
 
 def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
@@ -84,13 +86,13 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     client = cluster.client()
     fill(client)
     cluster.kill("m1")
-    client.delete("deleted")
+    client.job("deleted").delete()
     expected = contents(client)
     assert sorted(expected) == ["active", "archived", "results", "values"]
     assert (len(expected["archived"][1]), len(expected["archived"][2])) == (73, 3)
-    assert client.checkpoints("archived").get("large") == LARGE
+    assert job_module.checkpoints(client.job("archived")).get("large") == LARGE
 
-    client.raft_snapshot()
+    client.admin.raft_snapshot()
     cluster.restart("m1")  # it lags
     lead(cluster, client, "m1")
     assert "raft_snapshot_installed" in cluster.log("m1")
@@ -117,8 +119,8 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
 
     eventually(is_repaired)
 
-    with pytest.raises(tiflow.PermissionDenied):
-        client._masters.call(api.WriteValue(client.cluster_status().cluster_id, "name", b"value"))
+    with pytest.raises(tiflow.errors.PermissionDenied):
+        client._masters.call(api.WriteValue(client.admin.cluster_status().cluster_id, "name", b"value"))
 
 
 def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
@@ -128,12 +130,12 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
     client = cluster.client()
     first = eventually(lambda: next(scheduled.glob("*.backup"), None))
     fill(client)
-    client.delete("deleted")
+    client.job("deleted").delete()
     expected = contents(client)
     cluster.cli("cluster", "backup", str(tmp_path / "online"))
     eventually(lambda: not first.exists() and len(list(scheduled.glob("*.backup"))) == 2)
-    now_ms = client.raft_status()[0].clock_at_ms
-    eventually(lambda: client.cluster_status().metadata.backup_at_ms > now_ms)
+    now_ms = client.admin.raft_status()[0].clock_at_ms
+    eventually(lambda: client.admin.cluster_status().metadata.backup_at_ms > now_ms)
     cluster.kill_host("e1")
     cluster.kill("m1")
     cluster.cli("raft", "backup", str(cluster.data_dir("m1")), str(tmp_path / "offline"))
@@ -162,7 +164,7 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
     cluster = new_cluster(masters=1, executors=0, master_config=ARCHIVE_AT_ONCE)
     client, directory = cluster.client(), cluster.data_dir("m1")
     add_job(client, "active")
-    client.raft_snapshot()
+    client.admin.raft_snapshot()
     files(cluster, "m1")[-1].write_bytes(b"damaged")
     assert "lacks the values of 1 checkpoints;" in cluster.cli("cluster", "backup", str(tmp_path / "online")).stderr
 
@@ -180,21 +182,21 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
         "without the values" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
     )
     cluster.restart("m1")
-    assert client.checkpoints("active").get("small") == b"active"
+    assert job_module.checkpoints(client.job("active")).get("small") == b"active"
 
 
 def test_failed_requests_end_and_leave_no_files(new_cluster):
     cluster = new_cluster(masters=1, executors=0, patches={"m1": FAILING})
     client = cluster.client()
-    client.run_command(["true"], id="job", selectors=["nowhere"])
-    checkpoints = client.checkpoints("job", attempt=1)
+    client.command(["true"], id="job", selectors=["nowhere"])
+    checkpoints = job_module.checkpoints(client.job("job"), attempt=1)
     checkpoints.put("first", LARGE)
 
-    with pytest.raises(tiflow.ResourceExhausted):
+    with pytest.raises(tiflow.errors.ResourceExhausted):
         checkpoints.put("second", LARGE)
     eventually(lambda: len(files(cluster, "m1")) == 1)
-    with pytest.raises(tiflow.Unavailable):
-        sum(map(len, cluster.client(timeout=1).backup()))
+    with pytest.raises(tiflow.errors.Unavailable):
+        sum(map(len, cluster.client(timeout=1).admin.backup()))
 
 
 def damaged_copies(path: Path) -> Iterator[Path]:

@@ -41,32 +41,32 @@ def test_a_leader_that_differs_from_the_majority_resigns_and_adopts_its_state(
 ):
     cluster = new_cluster(masters=3, executors=1, patches={"m1": OFTEN, "m2": OFTEN, "m3": OFTEN + KEEPS})
     client = cluster.client()
-    assert client.run_command(["true"], id="gone").wait(timeout_s=20).state == "succeeded"
+    assert client.command(["true"], id="gone").wait(timeout=20).state == "succeeded"
     lead(cluster, "m3")
 
-    client.delete("gone")
+    client.job("gone").delete()
 
     eventually(lambda: "state_replaced" in cluster.log("m3"), within_s=30)
     eventually(lambda: "its state differs from that of the majority since revision" in cluster.log("m3"))
     assert cluster.wait_leader() != "m3"
-    eventually(lambda: not any(master.differs for master in client.raft_status()), within_s=30)
+    eventually(lambda: not any(master.differs for master in client.admin.raft_status()), within_s=30)
     lead(cluster, "m3")
     with pytest.raises(NotFound):
-        client.get("gone")
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "succeeded"
+        client.job("gone").info()
+    assert client.command(["true"]).wait(timeout=20).state == "succeeded"
 
 
 def test_without_a_majority_nothing_is_replaced_and_scheduling_pauses(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=3, executors=1, patches={"m1": OFTEN, "m2": OFTEN + COUNTS, "m3": OFTEN + KEEPS})
     client = cluster.client()
-    assert client.run_command(["true"], id="gone").wait(timeout_s=20).state == "succeeded"
+    assert client.command(["true"], id="gone").wait(timeout=20).state == "succeeded"
 
-    client.delete("gone")
+    client.job("gone").delete()
 
-    eventually(lambda: all(master.differs for master in client.raft_status()), within_s=30)
+    eventually(lambda: all(master.differs for master in client.admin.raft_status()), within_s=30)
     status = cluster.cli("raft", "status")
     assert (status.returncode, "differ since revision" in status.stderr) == (1, True)
     with pytest.raises(OutcomeUnknown):
-        client.run_command(["true"], id="paused").wait(timeout_s=3)
-    assert client.get("paused").state == "waiting"
+        client.command(["true"], id="paused").wait(timeout=3)
+    assert client.job("paused").info().state == "waiting"
     assert "state_replaced" not in "".join(cluster.log(name) for name in cluster.masters)

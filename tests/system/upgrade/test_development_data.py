@@ -14,7 +14,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 def test_masters_and_executors_refuse_such_a_directory_and_do_not_change_it(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1)
-    cluster.client().run_command(["echo", "hello"]).wait()
+    cluster.client().command(["echo", "hello"]).wait()
 
     for name, file in (("e1", "executor.json"), ("m1", "raft/identity.json")):
         cluster.kill(name, SIGTERM)

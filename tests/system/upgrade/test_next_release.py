@@ -72,7 +72,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     large.write_text("".join(f'[[group]]\nname = "g{number}"\nargv = ["true"]\n' for number in range(GROUPS)))
 
     lead(cluster, "m3")
-    cluster.client().run_command(["true"], id="plain")
+    cluster.client().command(["true"], id="plain")
     # directly to the leader, because an older follower would reject it
     submitted = cli(
         next_release, "--master-addrs", cluster.addresses["m3"], "job", "submit", str(large), "--id", "large"
@@ -81,8 +81,8 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     lead(cluster, "m1")
 
     client = cluster.client()
-    assert [client.wait(id, timeout_s=60).state for id in ("plain", "large")] == ["succeeded"] * 2
-    assert client.get("large").total == GROUPS
+    assert [client.job(id).wait(timeout=60).state for id in ("plain", "large")] == ["succeeded"] * 2
+    assert client.job("large").info().total == GROUPS
     assert not cluster.crashed()
 
 
@@ -112,12 +112,12 @@ def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., C
                     lead(cluster, name)
                     known = newest_mark(cluster)
                     eventually(lambda known=known: newest_mark(cluster) > known, within_s=30)
-                    assert cluster.client().cluster_status().format == FORMAT
-                cluster.client().raft_snapshot()  # the other release has to read it
+                    assert cluster.client().admin.cluster_status().format == FORMAT
+                cluster.client().admin.raft_snapshot()  # the other release has to read it
         finally:
             stop.set()
     client = cluster.client()
-    assert {client.wait(id, timeout_s=60).state for id in submitted.result()} == {"succeeded"}
+    assert {client.job(id).wait(timeout=60).state for id in submitted.result()} == {"succeeded"}
     assert not cluster.crashed()
 
 
@@ -126,7 +126,7 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
 ):
     cluster = new_cluster(masters=3, executors=0)
     client, last = cluster.client(), cluster.addresses["m3"]
-    eventually(lambda: client.cluster_status().revision)
+    eventually(lambda: client.admin.cluster_status().revision)
     for name in ("m1", "m2"):
         restart(cluster, name, patch(next_release))
     for leader in ("m3", "m1"):
@@ -140,7 +140,7 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
 
     eventually(lambda: "uses format 99" in cluster.cli("cluster", "finalize-upgrade").stdout)
 
-    assert (client.cluster_status().upgrade, client.finalize_upgrade()) == (None, 99)
+    assert (client.admin.cluster_status().upgrade, client.admin.finalize_upgrade()) == (None, 99)
     restart(cluster, "m3", "")
     assert cluster.wait_exit("m3") == 5
     assert re.search("upgrade it|needs a newer tiflow", cluster.log("m3").splitlines()[-1])
@@ -155,15 +155,15 @@ def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
     def hours_left(at_hour: int) -> int:
         restart(cluster, "m1", f"{patch(next_release)}\n{LATER.format(ms=at_hour * HOUR_MS)}")
         cluster.wait_leader()
-        upgrade = cluster.client().cluster_status().upgrade
+        upgrade = cluster.client().admin.cluster_status().upgrade
         return round(upgrade.finalize_in_ms / HOUR_MS) if upgrade else 0
 
-    eventually(lambda: cluster.client().cluster_status().revision)
+    eventually(lambda: cluster.client().admin.cluster_status().revision)
     assert [hours_left(0), hours_left(10), hours_left(20)] == [24, 14, 4]
     restart(cluster, "m1", "")
     cluster.wait_leader()
     assert [hours_left(30), hours_left(54)] == [24, 0]
-    eventually(lambda: cluster.client().cluster_status().format == 99)
+    eventually(lambda: cluster.client().admin.cluster_status().format == 99)
 
 
 def restart(cluster: Cluster, name: str, release: str) -> None:
@@ -175,8 +175,8 @@ def restart(cluster: Cluster, name: str, release: str) -> None:
 def refusal_to_finalize(client: tiflow.Client) -> str:
     """Return the error of a finalization that must fail; "" if the leader has not seen a newer master yet."""
     try:
-        assert client.finalize_upgrade() == FORMAT, "the upgrade was finalized"
-    except tiflow.FailedPrecondition as error:
+        assert client.admin.finalize_upgrade() == FORMAT, "the upgrade was finalized"
+    except tiflow.errors.FailedPrecondition as error:
         return str(error)
     return ""
 
@@ -185,14 +185,14 @@ def load(client: tiflow.Client, stop: Event) -> list[str]:
     """Submit jobs until `stop` is set. Return their ids."""
     ids = []
     while not stop.is_set():
-        ids.append(client.run_command(["true"], count=20).id)
-        client.wait(ids[-1], timeout_s=60)
+        ids.append(client.command(["true"], count=20).id)
+        client.job(ids[-1]).wait(timeout=60)
     return ids
 
 
 def newest_mark(cluster: Cluster) -> int:
     """Return the newest revision for which all masters have reported a digest, or 0. The digests must be equal."""
-    masters = cluster.client().raft_status()
+    masters = cluster.client().admin.raft_status()
     assert not any(master.differs for master in masters), masters
     newest = max(set.intersection(*(set(dict(master.marks)) for master in masters)), default=0)
     assert not newest or len({dict(master.marks)[newest] for master in masters}) == 1, masters

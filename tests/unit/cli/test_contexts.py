@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tiflow import Client, InvalidArgument
+from tiflow import Client
+from tiflow.errors import InvalidArgument
 from tiflow.cli.main import main
 from tiflow.cli.servers import dev
 from tiflow.client.contexts import config_path, context_names, edit_config, read_config

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+from tests.support.calls import failures
+from tests.support.calls import start_map
 import pytest
 from msgspec import msgpack
 
@@ -53,9 +55,7 @@ def lose_connection(context: Any) -> None:
 
 
 def test_a_job_with_calls_of_a_function_is_submitted(client: Client, master: Any):
-    job = client.run_python(
-        "wordcount:count_words", range(300), path="examples", id="wc", retry=RetryPolicy(5), timeout_s=1.5
-    )
+    job = start_map(client, "wordcount:count_words", range(300), path="examples", id="wc", retry=RetryPolicy(5), timeout_s=1.5)
 
     assert (job.id, job.uid) == ("wc", 1)
     group = master.specs["wc"].groups[0]
@@ -66,7 +66,7 @@ def test_a_job_with_calls_of_a_function_is_submitted(client: Client, master: Any
 
 
 def test_a_job_with_commands_is_submitted(client: Client, master: Any):
-    job = client.run_command(["echo", "{index}"], count=4, env={"A": "b"}, cwd="/tmp")
+    job = client.command(["echo", "{index}"], count=4, env={"A": "b"}, cwd="/tmp")
 
     group = master.specs[job.id].groups[0]
     assert job.id.startswith("j-")
@@ -87,9 +87,9 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         "grace_s": 2,
         "limits": tiflow.Limits(memory_bytes=1 << 30),
     }
-    client.run_command(["true"], **common)
-    client.run_python(len, ["a"], **common)
-    client.run_job("counting", **common)
+    client.command(["true"], **common)
+    start_map(client, len, ["a"], **common)
+    client.start({"type": "counting"}, **common)
 
     assert len(master.specs) == 3
     for spec in master.specs.values():
@@ -116,11 +116,11 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
 )
 def test_an_invalid_option_is_refused(client: Client, options: Any, kind: type[Exception], message: str):
     with pytest.raises(kind, match=message):
-        client.run_command(["true"], **options)
+        client.command(["true"], **options)
 
 
 def test_a_framework_job_is_submitted(client: Client, master: Any):
-    job = client.run_job("counting", {"parts": 2}, id="c", path=["lib"], selectors=["zone=eu"], max_failures=3)
+    job = client.start({"type": "counting", "config": {"parts": 2}, "path": ["lib"]}, id="c", selectors=["zone=eu"], max_failures=3)
 
     spec = master.specs["c"]
     assert (job.id, spec.open, spec.client_ttl_ms, spec.max_failures) == ("c", True, 0, 3)
@@ -140,7 +140,7 @@ def test_a_framework_job_is_submitted(client: Client, master: Any):
 )
 def test_an_invalid_config_is_refused_before_it_is_sent(client: Client, master: Any, config: Any, message: str):
     with pytest.raises(InvalidArgument, match=message):
-        client.run_job("fake", config)
+        client.start({"type": "fake", "config": config})
     assert not master.specs
 
 
@@ -174,11 +174,11 @@ def test_a_value_that_equals_its_default_is_not_sent():
 
 
 def test_the_info_of_a_framework_job_contains_its_members(client: Client, master: Any):
-    client.run_job("counting", id="c")
+    client.start({"type": "counting"}, id="c")
     member = MemberInfo("master", "running", 2, "e", {"a": 3})
     master.change("c", members=(member,))
 
-    assert client.get("c").members == (member,)
+    assert client.job("c").info().members == (member,)
 
 
 @pytest.mark.parametrize(
@@ -196,15 +196,15 @@ def test_a_reported_status_is_decoded_as_a_table(report: bytes, status: dict[str
 
 
 def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
-    assert master.specs[client.run_command(["true"], timeout_s=0.0004).id].groups[0].timeout_ms == 1
+    assert master.specs[client.command(["true"], timeout_s=0.0004).id].groups[0].timeout_ms == 1
     with pytest.raises(InvalidArgument, match="timeout"):
-        client.run_command(["true"], job_timeout_s=-0.0004)
+        client.command(["true"], job_timeout_s=-0.0004)
 
 
 def test_missing_options_are_left_to_the_masters(client: Client, master: Any):
-    plain = master.specs[client.run_command(["true"]).id]
+    plain = master.specs[client.command(["true"]).id]
     limited = master.specs[
-        client.run_command(
+        client.command(
             ["true"],
             retry=RetryPolicy(final_exit_codes=(2, -9)),
             job_timeout_s=60,
@@ -227,14 +227,14 @@ def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
 ):
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(one for one in sys.path if "python3" in one)])
 
-    python = master.specs[client.run_python(function, ["a"]).id].groups[0].work
+    python = master.specs[start_map(client, function, ["a"]).id].groups[0].work
 
     assert (python.function.endswith(name), python.functions) == (True, ())
     assert (python.path, python.program.installed) == ((str(tmp_path),), (sysconfig.get_path("purelib"),))
 
 
 def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client, master: Any):
-    local, item = (client.run_python(*work) for work in ((lambda item: item + 1, [1]), (math.floor, [(1, 2)])))
+    local, item = (start_map(client, *work) for work in ((lambda item: item + 1, [1]), (math.floor, [(1, 2)])))
 
     by_value, by_name = (master.specs[job.id].groups[0].work for job in (local, item))
     assert pickle.loads(by_value.functions[0])(1) == 2
@@ -247,7 +247,7 @@ def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client
     with pytest.raises(
         InvalidArgument, match=r"items\[1\] cannot be pickled: TypeError: cannot pickle '_thread\.lock'"
     ):
-        client.run_python(math.floor, [1, threading.Lock()])
+        start_map(client, math.floor, [1, threading.Lock()])
 
 
 @pytest.mark.parametrize("importer", ["child", "worker"])
@@ -257,15 +257,15 @@ def test_a_module_cannot_submit_jobs_while_it_is_imported_for_a_task(client: Cli
     else:
         monkeypatch.setattr(running, "is_importing", True)
 
-    for submit in (client.executor, lambda: client.run_command(["true"])):
+    for submit in (client.executor, lambda: client.command(["true"])):
         with pytest.raises(RuntimeError, match='move the submission below `if __name__ == "__main__":`'):
             submit()
 
 
 def test_a_job_without_items_has_no_tasks(client: Client, master: Any, tmp_path: Path):
-    client.run_python("a:b", [], id="python")
-    client.run_command(["a"], items=[], id="command")
-    client.submit(JobSpec("glob", (GroupSpec("g", Command(("a",)), 0, items_glob=f"{tmp_path}/*"),)))
+    start_map(client, "a:b", [], id="python")
+    client.command(["a"], items=[], id="command")
+    client.start(JobSpec("glob", (GroupSpec("g", Command(("a",)), 0, items_glob=f"{tmp_path}/*"),)))
 
     groups = [spec.groups[0] for spec in master.specs.values()]
     assert [(group.count, group.items, group.items_from) for group in groups] == [(0, (), "")] * 3
@@ -273,13 +273,13 @@ def test_a_job_without_items_has_no_tasks(client: Client, master: Any, tmp_path:
 
 def test_argv_must_be_a_list(client: Client):
     with pytest.raises(InvalidArgument, match="must be a list"):
-        client.run_command("echo a")
+        client.command("echo a")
 
 
 def test_a_submission_is_repeated_with_the_same_token(client: Client, master: Any):
     master.errors = [lose_connection, lose_connection]
 
-    job = client.run_command(["true"], id="once")
+    job = client.command(["true"], id="once")
 
     assert job.id == "once"
     assert master.calls == ["SubmitJob"] * 3
@@ -289,7 +289,7 @@ def test_a_refusal_is_not_repeated(client: Client, master: Any):
     master.errors = [AlreadyExists("job a exists")]
 
     with pytest.raises(AlreadyExists, match="job a exists"):
-        client.run_command(["true"], id="a")
+        client.command(["true"], id="a")
     assert master.calls == ["SubmitJob"]
 
 
@@ -300,7 +300,7 @@ def test_all_masters_are_tried_until_one_answers(master: Any):
     master.add_job("a", 1)
 
     with Client(f"127.0.0.1:1,{master.address}") as client:
-        assert client.get("a").id == "a"
+        assert client.job("a").info().id == "a"
 
 
 def test_a_client_follows_the_address_of_the_leader(master: Any, other_master: Any):
@@ -308,8 +308,8 @@ def test_a_client_follows_the_address_of_the_leader(master: Any, other_master: A
     master.errors = [NotLeader(other_master.address)] * 9
 
     with Client(master.address) as client:
-        assert client.get("a").id == "a"
-        assert client.get("a").id == "a"
+        assert client.job("a").info().id == "a"
+        assert client.job("a").info().id == "a"
     assert master.calls == ["GetJob"], "the master that answered is tried first from then on"
 
 
@@ -317,14 +317,14 @@ def test_a_client_waits_for_a_leader(client: Client, master: Any):
     master.add_job("a", 1)
     master.errors = [NotLeader(None)] * 3
 
-    assert client.get("a").id == "a"
+    assert client.job("a").info().id == "a"
 
 
 def test_a_silent_master_does_not_hide_the_others(master: Any):
     with socket.create_server(("127.0.0.1", 0)) as silent:  # like a host that is down: it does not refuse connections
         host, port = silent.getsockname()
         with Client(f"{host}:{port},{master.address}", refused_s=0.2) as client:
-            assert client.list() == ()
+            assert client.jobs() == ()
 
 
 class VirtualTime:
@@ -350,7 +350,7 @@ def virtual_time(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
 
 def test_an_error_without_any_master_contains_the_addresses_and_the_remedy(virtual_time: VirtualTime):
     with Client("127.0.0.1:1,127.0.0.1:2", refused_s=0.2) as client, pytest.raises(Unavailable) as caught:
-        client.list()
+        client.jobs()
 
     assert str(caught.value) == (
         "no master answered at 127.0.0.1:1, 127.0.0.1:2: connection refused; is the cluster up? check these addresses"
@@ -363,7 +363,7 @@ def test_an_error_without_a_leader_says_so(master: Any):
     master.errors = [NotLeader(None)] * 100
 
     with Client(master.address) as client, pytest.raises(Unavailable, match="no leader is known yet"):
-        client.list()
+        client.jobs()
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -371,7 +371,7 @@ def test_the_answer_of_a_master_is_not_hidden_by_later_connection_errors(master:
     master.errors = [NotLeader(None), *[lose_connection] * 100]
 
     with Client(master.address) as client, pytest.raises(Unavailable, match="no leader is known yet"):
-        client.list()
+        client.jobs()
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -382,17 +382,17 @@ def test_a_write_without_an_answer_has_an_unknown_outcome(master: Any):
         Client(master.address) as client,
         pytest.raises(OutcomeUnknown, match="may or may not have taken effect"),
     ):
-        client.run_command(["true"])
+        client.command(["true"])
 
 
 def test_a_repeated_deletion_succeeds(client: Client, master: Any):
     master.add_job("a", 1)
     master.errors = [lose_connection]
 
-    client.delete("a")
+    client.job("a").delete()
 
     with pytest.raises(NotFound):
-        client.delete("a")
+        client.job("a").delete()
 
 
 def test_invalid_addresses_are_refused_at_once():
@@ -409,31 +409,31 @@ def test_jobs_are_listed_paused_resumed_and_canceled(client: Client, master: Any
     master.add_job("a", 3)
     master.add_job("b", 1)
 
-    assert [job.id for job in client.list()] == ["a", "b"]
-    assert client.pause("a").state == "paused"
-    assert client.resume("a").state == "running"
-    assert client.cancel("a").state == "canceled"
-    assert [job.id for job in client.list(state="running")] == ["b"]
-    assert client.get("a").ended
+    assert [job.id for job in client.jobs()] == ["a", "b"]
+    assert client.job("a").pause().state == "paused"
+    assert client.job("a").resume().state == "running"
+    assert client.job("a").cancel().state == "canceled"
+    assert [job.id for job in client.jobs(state="running")] == ["b"]
+    assert client.job("a").info().ended
     with pytest.raises(NotFound, match="there is no job c"):
-        client.get("c")
+        client.job("c").info()
 
 
 def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after: Any):
     master.add_job("a", 1)
     after(0.2, lambda: master.end("a", "failed", failed=1))
 
-    job = client.wait("a", timeout_s=60)
+    job = client.job("a").wait(timeout=60)
 
     assert (job.state, job.failed) == ("failed", 1)
-    assert client.wait("a").state == "failed"
+    assert client.job("a").wait().state == "failed"
 
 
 def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client: Client, master: Any):
     master.add_job("a", 3)
 
     with pytest.raises(OutcomeUnknown, match=r"job a is still running after 0\.2 s \(0 of 3 tasks have ended\)"):
-        client.wait("a", timeout_s=0.2)
+        client.job("a").wait(timeout=0.2)
 
 
 def test_failures_are_listed_without_other_results(client: Client, master: Any):
@@ -443,7 +443,7 @@ def test_failures_are_listed_without_other_results(client: Client, master: Any):
     master.change("a", result_rows=2)
     master.end("a", "failed")
 
-    failures = client.failures("a", limit=3)
+    failures = failures(client.job("a"))
 
     assert [(failure.index, failure.error, failure.ok) for failure in failures] == [
         (10, "boom", False),
@@ -462,7 +462,7 @@ def test_results_are_yielded_in_the_order_of_the_tasks(client: Client, master: A
     after(0.2, lambda: master.add_row("a", 2, 3, outcome="failed", error="boom", attempt=3))
     after(0.3, lambda: master.end("a", "failed"))
 
-    results = list(client.results("a", outcomes=True))
+    results = list(client.job("a").results(details=True))
 
     assert [result.index for result in results] == [0, 1, 2, 3, 4]
     assert [result.value for result in results] == ["a", {"b": [1, None]}, None, "d", "e"]
@@ -474,7 +474,7 @@ def test_a_failed_task_raises_after_the_results_before_it(client: Client, master
     master.add_row("a", 0, 1, values(5))
     master.add_row("a", 1, 2, outcome="failed", error="boom")
     master.end("a", "failed")
-    results = client.results("a")
+    results = client.job("a").results(details=True)
 
     assert next(results).value == 5
     with pytest.raises(tiflow.TaskFailed, match=r"task 1 of group main of job a: boom \(its log: `tiflow job logs"):
@@ -486,8 +486,8 @@ def test_a_value_is_unpickled_or_replaced_by_its_json_representation(client: Cli
     master.add_row("a", 0, 2, encode([encode(1), calls.encode((1, 2))]))
     master.end("a")
 
-    assert [result.value for result in client.results("a")] == [1, (1, 2)]
-    assert [repr(result.value) for result in client.results("a", pickles=False)] == ["1", "[1, 2]"]
+    assert list(client.job("a").results()) == [1, (1, 2)]
+    assert [repr(result) for result in client.job("a").results(pickles=False)] == ["1", "[1, 2]"]
 
 
 def test_a_task_whose_value_cannot_be_loaded_counts_as_failed(client: Client, master: Any):
@@ -496,13 +496,13 @@ def test_a_task_whose_value_cannot_be_loaded_counts_as_failed(client: Client, ma
     master.add_row("a", 0, 3, encode([b"\xc1", unknown, encode(1)]))
     master.end("a")
 
-    damaged, missing, good = client.results("a", outcomes=True)
+    damaged, missing, good = client.job("a").results(details=True)
 
     assert damaged.error.startswith("its result cannot be loaded here: DecodeError: ")
     assert missing.error == "its result cannot be loaded here: ModuleNotFoundError: No module named 'dezimal'"
     assert good.value == 1
     with pytest.raises(tiflow.TaskFailed, match="task 0 of group main of job a: its result cannot be loaded here"):
-        next(client.results("a"))
+        next(client.job("a").results())
 
 
 def test_unordered_results_are_yielded_as_tasks_end(client: Client, master: Any):
@@ -511,12 +511,12 @@ def test_unordered_results_are_yielded_as_tasks_end(client: Client, master: Any)
     against_hangs = threading.Timer(30, master.end, ["a"])
     against_hangs.start()
 
-    results = client.results("a", ordered=False)
+    results = client.job("a").results(details=True, ordered=False)
     first = next(results)
     against_hangs.cancel()
 
     assert first.value == "c"
-    assert not client.get("a").ended
+    assert not client.job("a").info().ended
     master.add_row("a", 0, 2, values("a", "b"))
     master.end("a")
     assert [result.value for result in results] == ["a", "b"]
@@ -534,8 +534,8 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
     master.add_row("canceled", 1, 2, outcome="failed", error="boom")
     master.end("canceled", "canceled", canceled=1)
 
-    assert [result.state for result in client.results("commands", ordered=ordered)] == ["succeeded"] * 3
-    states = {result.index: result.state for result in client.results("canceled", ordered=ordered, outcomes=True)}
+    assert [result.state for result in client.job("commands").results(details=True, ordered=ordered)] == ["succeeded"] * 3
+    states = {result.index: result.state for result in client.job("canceled").results(ordered=ordered, details=True)}
     assert states == {0: "succeeded", 1: "failed", 2: "canceled"}
 
 
@@ -544,7 +544,7 @@ def test_results_of_groups_that_grow_and_disappear(client: Client, master: Any):
     master.add_job("c", 1, group="master")
     first = master.jobs["c"].groups[0]
     master.change("c", groups=(first, GroupProgress("w", 1)))
-    rows = client.results("c", ordered=False, outcomes=True)
+    rows = client.job("c").results(ordered=False, details=True)
     master.add_row("c", 0, 1, msgpack.encode([b"\x01"]), group="w")
     assert next(rows).value == 1
 
@@ -564,7 +564,7 @@ def test_a_broken_stream_is_resumed(client: Client, master: Any):
     master.end("a")
     master.break_stream_after = 4
 
-    assert [result.value for result in client.results("a")] == list(range(10))
+    assert list(client.job("a").results()) == list(range(10))
     assert master.calls.count("WatchJob") == 2
 
 
@@ -577,7 +577,7 @@ def test_large_results_are_fetched_from_their_executor(client: Client, master: A
     master.end("a")
 
     assert [
-        result.value for result in sorted(client.results("a", ordered=ordered), key=lambda result: result.index)
+        result.value for result in sorted(client.job("a").results(details=True, ordered=ordered), key=lambda result: result.index)
     ] == big
 
 
@@ -591,7 +591,7 @@ def test_large_results_are_fetched_shortly_before_they_are_read(
     master.add_row("a", 0, 20, values(*kept), executor="u", address=executor.address)
     master.end("a")
 
-    results = client.results("a", ordered=ordered)
+    results = client.job("a").results(details=True, ordered=ordered)
 
     assert len(next(results).value) == 10_000
     assert executor.fetched <= 3
@@ -605,7 +605,7 @@ def test_a_damaged_result_is_fetched_again(client: Client, master: Any, executor
     master.executors = [ExecutorInfo(uid="u", name="e0", address=executor.address, state="alive")]
     executor.damaged = 2
 
-    assert [result.value for result in client.results("a")] == ["good"]
+    assert list(client.job("a").results()) == ["good"]
 
 
 def test_a_result_that_stays_damaged_is_computed_again(client: Client, master: Any, executor: Any):
@@ -616,7 +616,7 @@ def test_a_result_that_stays_damaged_is_computed_again(client: Client, master: A
     executor.damaged = sys.maxsize
     master.on_rerun = lambda request: master.add_row("a", 0, 1, values("again"), attempt=2)
 
-    assert [result.value for result in client.results("a", rerun_lost=True)] == ["again"]
+    assert list(client.job("a").results(rerun_lost=True)) == ["again"]
 
 
 @pytest.mark.parametrize("ordered", [True, False])
@@ -636,7 +636,7 @@ def test_ctrl_c_ends_the_wait_for_a_large_result(client: Client, master: Any, ex
     thread = threading.Thread(target=press_ctrl_c)
     thread.start()
     with pytest.raises(KeyboardInterrupt):
-        next(client.results("a", ordered=ordered))
+        next(client.job("a").results(ordered=ordered))
     thread.join()
 
 
@@ -668,14 +668,14 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
 
 
 def test_a_lost_result_is_reported_only_while_its_job_runs(client: Client, master: Any):
-    job = client.run_command(["true"], id="a")
+    job = client.command(["true"], id="a")
     master.add_job("a", 1)
     master.add_row("a", 0, 1, values([4, "0" * 64]), executor="dead")
     master.enter = _refuse_rerun
 
-    assert "too many losses" in next(client.results("a", outcomes=True)).error
+    assert "too many losses" in next(client.job("a").results(details=True)).error
     master.end("a")
-    assert "--rerun-lost" in next(job.results(outcomes=True)).error
+    assert "--rerun-lost" in next(job.results(details=True)).error
 
 
 def test_the_error_tells_an_executor_that_is_away_from_a_lost_result(client: Client, master: Any, executor: Any):
@@ -688,7 +688,7 @@ def test_the_error_tells_an_executor_that_is_away_from_a_lost_result(client: Cli
         ExecutorInfo(uid="u", name="e1", address=executor.address, state="alive"),
     ]
 
-    away, lost = (result.error for result in client.results("a", outcomes=True))
+    away, lost = (result.error for result in client.job("a").results(details=True))
 
     assert "on executor e0, which is away" in away
     assert "lost for good" in lost
@@ -701,7 +701,7 @@ def test_a_result_is_fetched_from_an_executor_with_a_new_address(client: Client,
     master.end("a")
     master.executors = [ExecutorInfo(uid="u", name="e0", address=executor.address, state="alive")]
 
-    assert [result.value for result in client.results("a")] == ["v"]
+    assert list(client.job("a").results()) == ["v"]
     assert "RerunLost" not in master.calls
 
 
@@ -712,7 +712,7 @@ def test_a_lost_result_that_cannot_be_computed_again_is_a_failure(client: Client
 
     master.enter = _refuse_rerun
 
-    (result,) = client.results("a", outcomes=True, rerun_lost=True)
+    (result,) = client.job("a").results(rerun_lost=True, details=True)
 
     assert not result.ok
     assert result.error.endswith("; the task cannot run again: too many losses")
@@ -728,7 +728,7 @@ def test_the_iterator_of_results_can_be_closed_early(client: Client, master: Any
     master.add_job("a", 5)
     master.add_row("a", 0, 1, values("a"))
 
-    results = client.results("a")
+    results = client.job("a").results(details=True)
 
     assert next(results).value == "a"
     results.close()
@@ -748,19 +748,19 @@ def test_logs_are_read_from_the_executor_that_has_them(client: Client, master: A
         pb.LogChunk(stream="stderr", data=b"err\n", attempt=1),
     ]
 
-    assert [chunk.data for chunk in client.logs("a", 2)] == [b"out\n", b"err\n"]
-    assert [chunk.data for chunk in client.logs("a", 2, stream="stderr")] == [b"err\n"]
+    assert [chunk.data for chunk in client.job("a").logs(2)] == [b"out\n", b"err\n"]
+    assert [chunk.data for chunk in client.job("a").logs(2, stream="stderr")] == [b"err\n"]
     master.tasks["a"] = [TaskInfo(group="main", index=1, state="waiting", attempt=1)]
     with pytest.raises(
         NotFound, match="task 1 of group main of job a has no output: it has not started yet: it is waiting"
     ):
-        list(client.logs("a", 1))
+        list(client.job("a").logs(1))
     with pytest.raises(
         NotFound, match="task 3 of group main of job a not found; the group has 3 tasks, numbered from 0"
     ):
-        client.logs("a", 3)
+        client.job("a").logs(3)
     with pytest.raises(NotFound, match="group other of job a not found; its groups are main"):
-        client.logs("a", group="other")
+        client.job("a").logs(group="other")
 
 
 @pytest.mark.parametrize(
@@ -791,7 +791,7 @@ def test_an_error_explains_why_a_task_has_no_output(
 
 
 def test_the_status_of_all_masters_is_returned(client: Client):
-    leader, follower, silent = client.raft_status()
+    leader, follower, silent = client.admin.raft_status()
 
     assert (leader.role, leader.snapshot_age_s, leader.peers[0].last_contact_ms) == ("leader", None, 20)
     assert (follower.snapshot_age_s, silent.reachable) == (90, False)

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow import InvalidArgument, RetryPolicy, testing
+from tiflow.errors import InvalidArgument
+from tiflow import RetryPolicy, testing
 from tiflow.framework import JobMaster, Worker, WorkerSpec
 
 
@@ -136,11 +137,11 @@ def test_a_key_that_is_not_updatable_is_refused_even_if_the_job_master_was_not_a
             await job.ended()
 
             await job.update({"a": 2, "b": 2})
-            job.restart()
+            job.retry()
             assert (await job.ended(), "b: cannot change" in job.error) == ("failed", True)
 
             await job.update({"a": 2, "b": 1})
-            job.restart()
+            job.retry()
             await job.until(lambda: running(job) == {"a": 2, "b": 1})
 
     testing.run(scenario())

@@ -44,7 +44,7 @@ def test_the_result_is_exact_and_only_crashes_repeat_a_step(steps: list[Any]):
                 if isinstance(what, int):
                     await job.update({"workers": what})
                 elif what == "restart":
-                    job.restart()
+                    job.retry()
                 elif what in ("", *job.workers):
                     job.kill(what)
             assert await job.result() == [list(range(*ends)) for ends in ranges(0, 60, 4)]

@@ -113,7 +113,7 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
         "tiflow.rpc.to_masters.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses_s.append)
     )
     with Client(f"{elsewhere},{strange}", **ours._asdict()) as client, pytest.raises(Unavailable) as caught:
-        client.list()
+        client.jobs()
 
     assert sum(pauses_s) < TIMEOUT_S / 2, "further attempts are useless"
     message = str(caught.value)

@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct, json
 
-from tiflow import NotFound, Unavailable
+from tiflow import NotFound
+from tiflow.errors import Unavailable
 from tiflow.framework import Final, JobMaster, Request, WorkerSpec, WorkerView
 from tiflow_replicate.chunks.checking import begin_check
 from tiflow_replicate.config import Config

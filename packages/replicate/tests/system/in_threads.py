@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from packages.replicate.tests.system.servers import Servers, Session
+from tests.support.calls import start
 from tests.support.cluster import eventually
 from tiflow_replicate.chunks.checking import begin_check
 from tiflow_replicate.chunks.worker import ChunkWorker
@@ -39,7 +40,7 @@ class Replication:
             for (name,) in session.query("SHOW DATABASES WHERE `Database` REGEXP '^(d|tiflow_)'"):
                 session.run(f"DROP DATABASE `{name}`")
             session.run("SET foreign_key_checks = 1, time_zone = '+00:00'")
-        self.source.run("CREATE DATABASE d CHARSET utf8mb4; USE d")
+        start(self.source, "CREATE DATABASE d CHARSET utf8mb4; USE d").result()
 
     @property
     def config(self) -> Config:

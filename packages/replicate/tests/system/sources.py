@@ -6,6 +6,7 @@ from typing import Any
 
 import pymysql
 
+from tests.support.calls import start
 from tests.support.mysql import MYSQL_ROOT, PASSWORD, USER, new_server, require_server
 from tiflow_replicate.binlog.events import End, Event, Name
 from tiflow_replicate.binlog.position import Position, current_position
@@ -32,8 +33,8 @@ class Source:
     def session(self) -> Iterator["Source"]:
         """Open the session, with an empty schema."""
         with self.connect() as self.connection:
-            self.run("DROP DATABASE IF EXISTS d", "CREATE DATABASE d CHARSET utf8mb4", "USE d")
-            self.run(f"SET time_zone = '+00:00', sql_mode = '{STRICT}', group_concat_max_len = 1 << 30")
+            start(self, "DROP DATABASE IF EXISTS d", "CREATE DATABASE d CHARSET utf8mb4", "USE d").result()
+            start(self, f"SET time_zone = '+00:00', sql_mode = '{STRICT}', group_concat_max_len = 1 << 30").result()
             yield self
 
     def run(self, *statements: str) -> list[Any]:

@@ -23,10 +23,10 @@ def cluster() -> Iterator[Cluster]:
 
 def test_a_replication_is_watched_and_steered(person: Person, http: Http, cluster: Cluster):
     client = cluster.client()
-    job = client.run_job("replicate", scripted.CONFIG, id="shop")
+    job = client.start({"type": "replicate", "config": scripted.CONFIG}, id="shop")
     status = scripted.STATE["status"] | {"check": scripted.CHECKED}
     state = scripted.STATE | {"status": status, "check": scripted.CHECKED}
-    eventually(lambda: client.ask("shop", "set", post=state).status == 204, retry=(tiflow.TiflowError,))
+    eventually(lambda: client.job("shop").ask("set", post=state).status == 204, retry=(tiflow.TiflowError,))
     eventually(lambda: job.info().members[0].status)
 
     person.opens("jobs/shop", "The job waits*DROP TABLE t", "Copying 250 of 1,000 rows*25 %, about 12 s left")
@@ -39,7 +39,7 @@ def test_a_replication_is_watched_and_steered(person: Person, http: Http, cluste
     assert http("GET", "jobs/shop/posts") == [{"source": None}, {"repair": True}]
 
     odd = {key: {"time": 1e300, "done": [], "a": None, "number": {}} for key in status} | {"summary": "odd values"}
-    client.ask("shop", "set", post={"status": odd, "tables": [None, {"table": {}}], "check": {"tables": 1}})
+    client.job("shop").ask("set", post={"status": odd, "tables": [None, {"table": {}}], "check": {"tables": 1}})
     person.page.reload()
     person.sees("odd values", "Lag*unknown", "Rows copied")
     person.opens("", "Slots in use")

@@ -25,18 +25,18 @@ def cluster() -> Iterator[Cluster]:
 
 
 def put(client: tiflow.Client, id: str, **state: Any) -> None:
-    eventually(lambda: client.ask(id, "set", post=state).status == 204, retry=(TiflowError,))
+    eventually(lambda: client.job(id).ask("set", post=state).status == 204, retry=(TiflowError,))
 
 
 def posts(client: tiflow.Client, id: str) -> list[Any]:
-    return json.loads(client.ask(id, "posts").body)
+    return json.loads(client.job(id).ask("posts").body)
 
 
 def start(cluster: Cluster, id: str) -> tiflow.Client:
     client = cluster.client()
-    client.run_job("replicate", CONFIG, id=id)
+    client.start({"type": "replicate", "config": CONFIG}, id=id)
     put(client, id, **STATE)
-    eventually(lambda: client.get(id).members[0].status)
+    eventually(lambda: client.job(id).info().members[0].status)
     return client
 
 
@@ -60,7 +60,7 @@ def test_commands_show_the_status_and_what_the_job_waits_for(cluster: Cluster):
     with running(cluster, "job", "wait", "shown") as waiting:
         assert f"progress: copying 250 of 1,000 rows (25%), about 12s left waiting: {waits}" in shown("job get shown")
         assert shown("job explain shown") == waits
-        assert [job.waiting for job in client.list()] == [(STOPPED.splitlines()[0],)]
+        assert [job.waiting for job in client.jobs()] == [(STOPPED.splitlines()[0],)]
         assert "hunter2" not in shown("job get shown --spec")
         status = shown("replicate status shown")
         for text in (waits, "lag: 2.5s", "key id = 7 duplicate", "0-1-77", "copy.orders copying 250 of about 1,000"):
@@ -70,7 +70,7 @@ def test_commands_show_the_status_and_what_the_job_waits_for(cluster: Cluster):
 
         put(client, "shown", end="no\nway")
         assert waiting.communicate(timeout=30 * SLOWDOWN)[0].endswith("its job master failed: no\n  way\n")
-    assert not client.explain("shown")
+    assert not client.job("shown").info().explanations
 
 
 def test_prechecks_report_all_servers_that_do_not_answer(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -106,10 +106,10 @@ def test_a_check_is_joined_and_survives_restarts(cluster: Cluster):
 
     with running(cluster, "replicate", "check", "checks") as check:
         assert check.stderr.readline() == "check 1 is already running\n"
-        client.pause("checks")
-        eventually(lambda: client.get("checks").state == "paused")
+        client.job("checks").pause()
+        eventually(lambda: client.job("checks").info().state == "paused")
         cluster.cli("raft", "transfer", check=True)
-        client.resume("checks")
+        client.job("checks").resume()
         put(client, "checks", check=CHECKED)
         out, err = check.communicate(timeout=30 * SLOWDOWN)
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from tests.support.calls import start
 import pytest
 
 from packages.replicate.tests.system.in_threads import Replication
@@ -41,7 +42,7 @@ def job(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replicati
 
 
 def fill(job: Replication, table: str, values: str, count: int) -> None:
-    job.source.run(f"INSERT INTO {table} {NUMBERS.format(count)} SELECT {values} FROM s")
+    start(job.source, f"INSERT INTO {table} {NUMBERS.format(count)} SELECT {values} FROM s").result()
 
 
 def wait_until_strict(job: Replication) -> None:
@@ -72,34 +73,32 @@ def crash() -> None:
 @pytest.mark.parametrize("gtid", [True, False])
 def test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked(job: Replication, gtid: bool):
     job.settings["mysql-instances"][0]["enable-gtid"] = gtid
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE plain (id INT AUTO_INCREMENT PRIMARY KEY, v TEXT, n INT AS (LENGTH(v)), e ENUM('a', 'b'));
         CREATE TABLE words (k VARCHAR(9) CHARSET latin1 PRIMARY KEY, u INT UNIQUE) ENGINE = MyISAM;
-        CREATE TABLE `a ``pair` (e ENUM('z', 'a') NOT NULL, b VARBINARY(9) NOT NULL, `%s` FLOAT, UNIQUE (e, b))""")
+        CREATE TABLE `a ``pair` (e ENUM('z', 'a') NOT NULL, b VARBINARY(9) NOT NULL, `%s` FLOAT, UNIQUE (e, b))""").result()
     fill(job, "plain (id, v)", "n, REPEAT('é', n)", 100)
     fill(job, "words", "CONCAT(IF(n % 2, 'é', 'E'), n), n", 100)
     fill(job, "`a ``pair`", "1 + n % 2, CHAR(n, 0, 26), n / 7", 100)
-    job.source.run("INSERT IGNORE INTO plain (id, e) VALUES (-1, 'invalid')")
+    start(job.source, "INSERT IGNORE INTO plain (id, e) VALUES (-1, 'invalid')").result()
     job.start()
     wait_until_strict(job)
-    job.source.run("""
+    start(job.source, """
         BEGIN; UPDATE plain SET id = id + 1000 WHERE id < 9; DELETE FROM plain WHERE id % 3 = 0; COMMIT;
         UPDATE plain SET v = 'x' WHERE id = 999; INSERT IGNORE INTO plain (v, e) VALUES ('', 'invalid');
         UPDATE words SET u = -u WHERE u < 3; UPDATE words SET u = 3 + u WHERE u < 0; UPDATE words SET k = LOWER(k);
-        UPDATE `a ``pair` SET `%s` = `%s` * 1.1""")
+        UPDATE `a ``pair` SET `%s` = `%s` * 1.1""").result()
     job.assert_equal()
     assert job.check()["different"] == 0
 
 
 @pytest.mark.parametrize("index", ["", "UNIQUE"])
 def test_rows_that_change_while_their_chunk_is_copied_are_not_brought_back(job, monkeypatch, index: str):
-    job.source.run(f"CREATE TABLE t (k VARCHAR(9) PRIMARY KEY, u INT {index})")
+    start(job.source, f"CREATE TABLE t (k VARCHAR(9) PRIMARY KEY, u INT {index})").result()
     fill(job, "t", "CHAR(96 + n), n", 6)
 
     def change() -> None:
-        job.source.run(
-            "DELETE FROM t WHERE k = 'a'; UPDATE t SET u = 1 WHERE k = 'b'; UPDATE t SET k = 'x' WHERE u = 3"
-        )
+        start(job.source, "DELETE FROM t WHERE k = 'a'; UPDATE t SET u = 1 WHERE k = 'b'; UPDATE t SET k = 'x' WHERE u = 3").result()
         job.wait(copied=False)
         done.append(True)
 
@@ -111,11 +110,11 @@ def test_rows_that_change_while_their_chunk_is_copied_are_not_brought_back(job, 
 
 
 def test_a_key_that_changes_only_its_case_during_the_copy_is_kept(job, monkeypatch):
-    job.source.run("CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a')")
+    start(job.source, "CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a')").result()
     done: list[Any] = []
 
     def change() -> None:
-        job.source.run("UPDATE t SET k = 'A'")
+        start(job.source, "UPDATE t SET k = 'A'").result()
         done.append(job.wait(copied=False))
 
     once(monkeypatch, Connections, "wait_for_followers", lambda _: True, change)
@@ -134,12 +133,12 @@ def test_a_key_that_changes_only_its_case_during_the_copy_is_kept(job, monkeypat
     ],
 )
 def test_a_schema_change_in_the_middle_of_a_chunk_is_followed(job, monkeypatch, change: str):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v INT NOT NULL)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY, v INT NOT NULL)").result()
     fill(job, "t", "n, -n", 60)
     calls, done = iter(range(1000)), []
 
     def interfere() -> None:
-        job.source.run(change)
+        start(job.source, change).result()
         done.append(job.wait(copied=False))
 
     once(monkeypatch, Connections, "wait_for_followers", lambda _: next(calls) == 2, interfere)
@@ -151,7 +150,7 @@ def test_a_schema_change_in_the_middle_of_a_chunk_is_followed(job, monkeypatch, 
 def test_the_usual_schema_changes_are_followed(job: Replication):
     job.start()
     job.wait()
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE t (id INT PRIMARY KEY, v VARCHAR(5) /* ; */ COMMENT 'a, (b') PARTITION BY HASH (id) PARTITIONS 2;
         INSERT INTO t VALUES (1, 'a'), (2, 'b');
         ALTER TABLE d.t ADD (a INT DEFAULT 3, at DATETIME(6) DEFAULT NOW(6)), ADD b CHAR(2) FIRST, ALGORITHM = COPY;
@@ -168,7 +167,7 @@ def test_the_usual_schema_changes_are_followed(job: Replication):
         INSERT INTO other.x VALUES (1);
         RENAME TABLE other.x TO d.x; CREATE DATABASE d3; CREATE TABLE d3.t LIKE t; DROP DATABASE d3;
         SET sql_mode = 'ANSI_QUOTES'; CREATE TABLE "q" ("id" INT PRIMARY KEY); SET sql_mode = DEFAULT;
-        CREATE TABLE gone LIKE t; DROP TABLE IF EXISTS gone, never""")
+        CREATE TABLE gone LIKE t; DROP TABLE IF EXISTS gone, never""").result()
     job.assert_equal()
     assert job.target.query("SHOW DATABASES LIKE 'd3'") == ()
 
@@ -176,26 +175,24 @@ def test_the_usual_schema_changes_are_followed(job: Replication):
 @pytest.mark.tier(1)
 @pytest.mark.parametrize("verb", ["RENAME TABLE", "ALTER TABLE", "CREATE TABLE `d`"])
 def test_a_schema_change_runs_once_although_the_follower_crashes_after_it(job, monkeypatch, verb: str):
-    job.source.run("CREATE TABLE a (id INT PRIMARY KEY); CREATE TABLE b LIKE a; INSERT INTO a VALUES (1)")
+    start(job.source, "CREATE TABLE a (id INT PRIMARY KEY); CREATE TABLE b LIKE a; INSERT INTO a VALUES (1)").result()
     job.start()
     job.wait()
     pending = once(monkeypatch, Database, "run", lambda sql, *_: sql.startswith(verb), crash)
-    job.source.run(
-        "RENAME TABLE a TO x, b TO a, x TO b; ALTER TABLE a ADD INDEX (id); "
-        "CREATE TABLE c (PRIMARY KEY (id)) SELECT * FROM b"
-    )
+    start(job.source, "RENAME TABLE a TO x, b TO a, x TO b; ALTER TABLE a ADD INDEX (id); "
+        "CREATE TABLE c (PRIMARY KEY (id)) SELECT * FROM b").result()
     job.assert_equal()
     assert not pending
 
 
 def test_other_statements_stop_the_follower_until_they_are_skipped(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY)").result()
     job.start()
     job.wait()
-    job.source.run("""
+    start(job.source, """
         INSERT INTO t VALUES (1); CREATE VIEW v AS SELECT * FROM t;
         SET binlog_format = STATEMENT; INSERT INTO v VALUES (2); SET binlog_format = ROW;
-        INSERT INTO t VALUES (3)""")
+        INSERT INTO t VALUES (3)""").result()
     assert "INSERT INTO v VALUES (2)\nIt cannot be followed" in str(job.blocked())
     assert job.target.query("SELECT * FROM d.t") == ((1,),)
     job.skip()
@@ -206,15 +203,15 @@ def test_other_statements_stop_the_follower_until_they_are_skipped(job: Replicat
 
 def test_a_rejected_row_is_named_and_no_change_is_lost_or_repeated_after_the_remedy(job: Replication):
     """The other lanes commit their parts. The remedy changes how the table would be divided among the lanes."""
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v INT); CREATE TABLE u LIKE t")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY, v INT); CREATE TABLE u LIKE t").result()
     job.start()
     wait_until_strict(job)
     job.stop()
     job.target.run("ALTER TABLE d.t ADD UNIQUE only_here (v)")
-    job.source.run("BEGIN")
+    start(job.source, "BEGIN").result()
     fill(job, "t", "n, IF(n = 77, 1, n)", 100)
     fill(job, "u", "n, n", 100)
-    job.source.run("COMMIT")
+    start(job.source, "COMMIT").result()
     job.configure(worker_count=3)
     job.start()
     assert (job.blocked().table, job.blocked().key) == (("d", "t"), "id = 77")
@@ -225,7 +222,7 @@ def test_a_rejected_row_is_named_and_no_change_is_lost_or_repeated_after_the_rem
 
 def test_a_transaction_that_is_larger_than_a_batch_is_atomic(job: Replication, monkeypatch):
     monkeypatch.setattr(follower, "BATCH_CHARS", 2_000)
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY)").result()
     job.start()
     wait_until_strict(job)
     seen: list[Any] = []
@@ -237,31 +234,31 @@ def test_a_transaction_that_is_larger_than_a_batch_is_atomic(job: Replication, m
         crash()
 
     once(monkeypatch, Database, "run", lambda sql, *_: "(55)" in sql, look_and_crash)
-    job.source.run("BEGIN;" + "".join(f"INSERT INTO t VALUES ({n});" for n in range(99)) + "COMMIT")
+    start(job.source, "BEGIN;" + "".join(f"INSERT INTO t VALUES ({n});" for n in range(99)) + "COMMIT").result()
     assert eventually(lambda: seen) == [0]
     job.assert_equal()
 
 
 def test_foreign_keys_cascade_in_the_target_as_they_have_in_the_source(job: Replication):
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE p (id INT PRIMARY KEY, v INT);
         CREATE TABLE c (id INT PRIMARY KEY, p INT,
             FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE ON UPDATE CASCADE);
-        CREATE TABLE g (id INT PRIMARY KEY, c INT, FOREIGN KEY (c) REFERENCES c (id) ON DELETE SET NULL)""")
+        CREATE TABLE g (id INT PRIMARY KEY, c INT, FOREIGN KEY (c) REFERENCES c (id) ON DELETE SET NULL)""").result()
     for table in "pcg":
         fill(job, table, "n, n", 9)
     job.start()
     wait_until_strict(job)
-    job.source.run("""
+    start(job.source, """
         BEGIN; INSERT INTO c VALUES (10, 1); DELETE FROM p WHERE id = 1; INSERT INTO p VALUES (1, 0);
         INSERT INTO c VALUES (1, 1); UPDATE p SET id = 20, v = 7 WHERE id = 2; UPDATE p SET v = 0 WHERE id = 3;
         COMMIT;
-        SET foreign_key_checks = 0; DELETE FROM p WHERE id = 4""")
+        SET foreign_key_checks = 0; DELETE FROM p WHERE id = 4""").result()
     job.assert_equal()
 
 
 def test_a_check_finds_and_repairs_each_kind_of_difference(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v VARCHAR(9), u INT UNIQUE)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY, v VARCHAR(9), u INT UNIQUE)").result()
     fill(job, "t", "n, 'a', n", 100)
     job.start()
     job.wait()
@@ -276,14 +273,14 @@ def test_a_check_finds_and_repairs_each_kind_of_difference(job: Replication):
 
 
 def test_a_check_does_not_take_changes_on_their_way_for_differences(job: Replication, monkeypatch):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v INT); INSERT INTO t VALUES (1, 0), (2, 0)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY, v INT); INSERT INTO t VALUES (1, 0), (2, 0)").result()
     job.start()
     job.wait()
     original = Side.listing
 
     def change_first(self: Side, *arguments: Any) -> str:
         if isinstance(self.database, State):  # the target is newer than what was read in the source
-            job.source.run("UPDATE t SET v = v + 1 WHERE id = 1; INSERT INTO t SELECT MAX(id) + 1, 0 FROM t")
+            start(job.source, "UPDATE t SET v = v + 1 WHERE id = 1; INSERT INTO t SELECT MAX(id) + 1, 0 FROM t").result()
             job.wait(copied=False)
         return original(self, *arguments)
 
@@ -303,9 +300,9 @@ def two_sources(job: Replication, **route: Any) -> None:
             "t": {"schema-pattern": "d?", "table-pattern": "t_*", "target-schema": "d", "target-table": "t"} | route
         },
     )
-    job.source.run("CREATE DATABASE d1; CREATE DATABASE d2")
+    start(job.source, "CREATE DATABASE d1; CREATE DATABASE d2").result()
     for table in SHARDS:
-        job.source.run(f"CREATE TABLE {table} (id INT PRIMARY KEY, old INT NOT NULL)")
+        start(job.source, f"CREATE TABLE {table} (id INT PRIMARY KEY, old INT NOT NULL)").result()
 
 
 SHARDS = ("d1.t_1", "d1.t_2", "d2.t_1")
@@ -319,15 +316,15 @@ def test_shards_are_merged_and_may_change_their_schemas_one_after_the_other(job:
     job.wait()
     for change in ("ADD new INT NOT NULL", "DROP old"):
         for table in SHARDS:
-            job.source.run(f"ALTER TABLE {table} {change}")
+            start(job.source, f"ALTER TABLE {table} {change}").result()
             for other in SHARDS:
-                job.source.run(f"UPDATE {other} SET id = id + 300 ORDER BY id LIMIT 1")
+                start(job.source, f"UPDATE {other} SET id = id + 300 ORDER BY id LIMIT 1").result()
             job.wait()
-    job.source.run("CREATE TABLE d2.t_2 LIKE d2.t_1; INSERT INTO d2.t_2 VALUES (0, 5)")
+    start(job.source, "CREATE TABLE d2.t_2 LIKE d2.t_1; INSERT INTO d2.t_2 VALUES (0, 5)").result()
     union = " UNION ALL ".join(f"SELECT * FROM {table}" for table in (*SHARDS, "d2.t_2"))
     assert job.rows("d.t") == sorted(job.source.query(union))
     assert (job.check()["rows"], job.check()["different"]) == (61, 0)
-    job.source.run("TRUNCATE d1.t_1")
+    start(job.source, "TRUNCATE d1.t_1").result()
     assert "rows of other shards" in str(job.blocked())
 
 
@@ -336,31 +333,29 @@ def test_rows_of_a_shard_that_lacks_a_column_get_the_default_with_which_it_is_ad
     job.start()
     job.wait()
     for number, table in enumerate(SHARDS):  # as Django adds a field
-        job.source.run(
-            f"ALTER TABLE {table} ADD new INT NOT NULL DEFAULT 5; ALTER TABLE {table} ALTER new DROP DEFAULT"
-        )
+        start(job.source, f"ALTER TABLE {table} ADD new INT NOT NULL DEFAULT 5; ALTER TABLE {table} ALTER new DROP DEFAULT").result()
         job.wait()
-        job.source.run(f"INSERT IGNORE INTO {SHARDS[-1]} (id, old) SELECT {number}, 0 FROM DUAL WHERE {number} < 2")
+        start(job.source, f"INSERT IGNORE INTO {SHARDS[-1]} (id, old) SELECT {number}, 0 FROM DUAL WHERE {number} < 2").result()
     assert job.rows("d.t") == [(0, 0, 5), (1, 0, 5)]
 
 
 def test_a_repair_that_displaces_the_row_of_another_shard_does_not_count(job: Replication):
     two_sources(job)
     job.configure(safe_mode=True)
-    job.source.run("".join(f"ALTER TABLE {table} ADD UNIQUE (old);" for table in SHARDS))
+    start(job.source, "".join(f"ALTER TABLE {table} ADD UNIQUE (old);" for table in SHARDS)).result()
     job.start()
     job.wait()
-    job.source.run("INSERT INTO d1.t_1 VALUES (1, 7); INSERT INTO d2.t_1 VALUES (2, 7)")
+    start(job.source, "INSERT INTO d1.t_1 VALUES (1, 7); INSERT INTO d2.t_1 VALUES (2, 7)").result()
     found = job.check(repair=True)
     assert (found["different"], found["repaired"]) == (1, 0)
 
 
 def test_shards_with_the_same_key_stop_the_copy(job: Replication):
     two_sources(job)
-    job.source.run("INSERT INTO d1.t_1 VALUES (7, 1); INSERT INTO d2.t_1 VALUES (7, 2)")
+    start(job.source, "INSERT INTO d1.t_1 VALUES (7, 1); INSERT INTO d2.t_1 VALUES (7, 2)").result()
     job.start()
     assert job.blocked().key == "id = 7"
-    job.source.run("UPDATE d2.t_1 SET id = 8")
+    start(job.source, "UPDATE d2.t_1 SET id = 8").result()
     job.check(repair=True)
     assert job.rows("d.t") == [(7, 1), (8, 2)]
 
@@ -372,10 +367,10 @@ def test_the_name_of_a_shard_can_become_part_of_the_key(job: Replication):
     }
     two_sources(job, **extracts)
     for table in SHARDS:
-        job.source.run(f"INSERT INTO {table} VALUES (1, 0), (2, 0)")
+        start(job.source, f"INSERT INTO {table} VALUES (1, 0), (2, 0)").result()
     job.start()
     wait_until_strict(job)
-    job.source.run("DELETE FROM d1.t_1 WHERE id = 1; DELETE FROM d1.t_2; UPDATE d2.t_1 SET old = 5 WHERE id = 2")
+    start(job.source, "DELETE FROM d1.t_1 WHERE id = 1; DELETE FROM d1.t_2; UPDATE d2.t_1 SET old = 5 WHERE id = 2").result()
     assert job.rows("d.t", "s, n, id, old") == [("d1", "1", 2, 0), ("d2", "1", 1, 0), ("d2", "1", 2, 5)]
     assert job.check()["different"] == 0
 
@@ -383,15 +378,15 @@ def test_the_name_of_a_shard_can_become_part_of_the_key(job: Replication):
 def test_columns_are_renamed_and_left_out_also_in_schema_changes(job: Replication):
     columns = {"rename-columns": {"id": "nr", "date": "day"}, "ignore-columns": ["secret"]}
     job.configure(routes={"t": {"schema-pattern": "d", "target-schema": "d_copy", **columns}})
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE t (id INT PRIMARY KEY, secret CHAR(9), date DATE, KEY (secret), KEY (date), CHECK (id > 0));
-        INSERT INTO t VALUES (1, 'x', '2020-01-01')""")
+        INSERT INTO t VALUES (1, 'x', '2020-01-01')""").result()
     job.start()
     job.wait()
-    job.source.run("""
+    start(job.source, """
         ALTER TABLE t MODIFY secret CHAR(20), ADD a DATE AFTER secret, MODIFY date DATE NOT NULL,
             ADD b INT AFTER date;
-        INSERT INTO t VALUES (2, 'y', NULL, '2020-01-02', 3)""")
+        INSERT INTO t VALUES (2, 'y', NULL, '2020-01-02', 3)""").result()
     assert job.rows("d_copy.t", "nr, DAY(day), b") == [(1, 1, None), (2, 2, 3)]
     assert "secret" not in job.target.query("SHOW CREATE TABLE d_copy.t")[0][1]
     assert job.check()["different"] == 0
@@ -410,24 +405,24 @@ def test_filters_and_expressions_skip_changes(job: Replication):
             },
         },
     )
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v CHAR(1), at DATETIME)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY, v CHAR(1), at DATETIME)").result()
     job.start()
     wait_until_strict(job)
-    job.source.run("""
+    start(job.source, """
         INSERT INTO t VALUES (1, 'a', NULL), (2, 'a', NULL), (3, 'b', NULL), (5, 'a', '2020-01-01 00:00:00');
-        UPDATE t SET v = 'c' WHERE id = 2; UPDATE t SET v = NULL; DELETE FROM t WHERE id = 1; TRUNCATE t""")
+        UPDATE t SET v = 'c' WHERE id = 2; UPDATE t SET v = NULL; DELETE FROM t WHERE id = 1; TRUNCATE t""").result()
     assert job.rows("d.t", "id, v") == [(1, "a"), (3, None)]
     assert job.check(repair=True)["tables"][0]["skipped"]
 
 
 def test_a_table_that_an_update_selects_is_copied_if_its_target_is_empty(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); INSERT INTO t VALUES (1)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY); INSERT INTO t VALUES (1)").result()
     everything = job.settings["block-allow-list"]
     job.start()
     job.wait()
     job.stop()
     job.configure(block_allow_list={"a": {"do-dbs": ["d"], "ignore-tables": [{"db-name": "d", "tbl-name": "t"}]}})
-    job.source.run("UPDATE t SET id = 2")
+    start(job.source, "UPDATE t SET id = 2").result()
     job.start()
     assert job.rows("d.t") == [(1,)]
     job.stop()
@@ -439,14 +434,14 @@ def test_a_table_that_an_update_selects_is_copied_if_its_target_is_empty(job: Re
 
 
 def test_an_incremental_replication_starts_at_a_position_and_a_full_one_only_copies(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); INSERT INTO t VALUES (1)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY); INSERT INTO t VALUES (1)").result()
     job.configure(task_mode="full")
     job.start()
     job.assert_equal()
     job.stop()
     with job.followers[0].connect(10) as source:
         start = source.position(use_gtid=False)
-    job.source.run("INSERT INTO t VALUES (2); RENAME TABLE t TO u; UPDATE u SET id = 3 WHERE id = 1")
+    start(job.source, "INSERT INTO t VALUES (2); RENAME TABLE t TO u; UPDATE u SET id = 3 WHERE id = 1").result()
     job.settings["mysql-instances"][0] |= {
         "enable-gtid": False,
         "meta": {"binlog-name": start.file, "binlog-pos": start.offset},
@@ -457,7 +452,7 @@ def test_an_incremental_replication_starts_at_a_position_and_a_full_one_only_cop
 
 
 def test_rows_larger_than_a_chunk_are_copied_and_one_larger_than_a_packet_is_named(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v LONGBLOB)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY, v LONGBLOB)").result()
     fill(job, "t", "n, REPEAT('x', IF(n = 5, 700000, 200000))", 7)
     job.target.run("SET GLOBAL max_allowed_packet = 1048576")
     job.start()
@@ -469,10 +464,10 @@ def test_rows_larger_than_a_chunk_are_copied_and_one_larger_than_a_packet_is_nam
 
 
 def test_the_prechecks_report_all_problems_at_once(job: Replication):
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE no_key (a INT UNIQUE); CREATE TABLE t (id INT PRIMARY KEY, v TEXT); CREATE VIEW v AS SELECT 1;
         DROP USER IF EXISTS weak; CREATE USER weak; GRANT SELECT ON d.* TO weak;
-        SET GLOBAL binlog_row_image = MINIMAL""")
+        SET GLOBAL binlog_row_image = MINIMAL""").result()
     job.target.run("""
         CREATE DATABASE d; CREATE TABLE d.t (id INT PRIMARY KEY, v TEXT CHARSET latin1);
         INSERT INTO d.t VALUES (1, '');
@@ -485,7 +480,7 @@ def test_the_prechecks_report_all_problems_at_once(job: Replication):
     try:
         findings = run_prechecks(job.config)
     finally:
-        job.source.run("SET GLOBAL binlog_row_image = FULL")
+        start(job.source, "SET GLOBAL binlog_row_image = FULL").result()
     assert {one.item for one in findings if one.fatal} == {
         *("binlog_row_image", "replication_privilege", "table_schema", "rules", "connection"),
         *("target_privilege", "target_empty", "character_set"),
@@ -512,54 +507,54 @@ def test_a_new_connection_ends_the_transaction_of_the_one_that_had_its_role(job:
 def test_a_table_without_a_key_is_copied_after_the_remedy(job: Replication):
     job.start()
     job.wait()
-    job.source.run("CREATE TABLE t (id INT); INSERT INTO t VALUES (1)")
+    start(job.source, "CREATE TABLE t (id INT); INSERT INTO t VALUES (1)").result()
     assert "Drop the table in the target" in str(job.blocked())
     job.target.run("DROP TABLE d.t")
     eventually(lambda: "Add one in the source" in str(job.blocked()))
-    job.source.run("ALTER TABLE t ADD PRIMARY KEY (id)")
+    start(job.source, "ALTER TABLE t ADD PRIMARY KEY (id)").result()
     job.assert_equal()
 
 
 def test_new_tables_get_the_collation_of_their_schema_in_the_source(job: Replication):
-    job.source.run("ALTER DATABASE d COLLATE utf8mb4_bin")
+    start(job.source, "ALTER DATABASE d COLLATE utf8mb4_bin").result()
     job.target.run("CREATE DATABASE d CHARSET latin1")
     job.start()
     job.wait()
-    job.source.run("CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a'), ('A')")
+    start(job.source, "CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a'), ('A')").result()
     assert job.rows("d.t") == [("A",), ("a",)]
 
 
 def test_a_new_column_with_random_values_is_followed_only_in_an_empty_table(job: Replication):
-    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); CREATE TABLE u LIKE t; INSERT INTO t VALUES (1)")
+    start(job.source, "CREATE TABLE t (id INT PRIMARY KEY); CREATE TABLE u LIKE t; INSERT INTO t VALUES (1)").result()
     job.start()
     job.wait()
-    job.source.run("ALTER TABLE u ADD n SERIAL; ALTER TABLE t ADD n SERIAL")
+    start(job.source, "ALTER TABLE u ADD n SERIAL; ALTER TABLE t ADD n SERIAL").result()
     assert job.blocked().table == ("d", "t")
 
 
 def test_a_repair_keeps_the_rows_of_a_statement_that_a_filter_has_skipped(job: Replication):
     job.configure(filters={"keep": {"schema-pattern": "d", "sql-pattern": ["DROP PARTITION"], "action": "Ignore"}})
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE t (id INT PRIMARY KEY)
             PARTITION BY RANGE (id) (PARTITION a VALUES LESS THAN (5), PARTITION b VALUES LESS THAN (9));
-        INSERT INTO t VALUES (1), (6)""")
+        INSERT INTO t VALUES (1), (6)""").result()
     job.start()
     job.wait()
-    job.source.run("ALTER TABLE t DROP PARTITION a")
+    start(job.source, "ALTER TABLE t DROP PARTITION a").result()
     assert job.check(repair=True)["different"] == 0
     assert job.rows("d.t") == [(1,), (6,)]
 
 
 @pytest.mark.skipif(bool(MYSQL_ROOT), reason="not applicable: only MariaDB has these")
 def test_uuids_and_bytes_that_are_not_utf_8_arrive_unchanged(job: Replication):
-    job.source.run("""
+    start(job.source, """
         CREATE TABLE t (id UUID PRIMARY KEY, ip INET6); INSERT INTO t VALUES (UUID(), '::1'), (UUID(), NULL);
         CREATE TABLE u (id INT PRIMARY KEY, b BINARY(2) DEFAULT X'FFFE', v VARCHAR(9));
-        INSERT INTO u (id, v) VALUES (1, X'EDA080')""")
+        INSERT INTO u (id, v) VALUES (1, X'EDA080')""").result()
     job.target.run("CREATE DATABASE d; CREATE TABLE d.t (id CHAR(36) PRIMARY KEY, ip VARCHAR(45))")
     job.start()
     wait_until_strict(job)
-    job.source.run("UPDATE t SET ip = '::ffff:1.2.3.4' WHERE ip IS NULL; ALTER TABLE u ADD w INT")
+    start(job.source, "UPDATE t SET ip = '::ffff:1.2.3.4' WHERE ip IS NULL; ALTER TABLE u ADD w INT").result()
     assert job.rows("d.t") == sorted(job.source.query("SELECT * FROM t"))
     assert job.rows("d.u", "HEX(b), HEX(v)") == [("FFFE", "EDA080")]
 
@@ -569,5 +564,5 @@ def test_transactions_that_are_in_no_binary_log_stop_the_follower(job: Replicati
     monkeypatch.setattr(follower, "EXPECT_S", 0.2)
     job.start()
     job.wait()
-    job.source.run("SET GLOBAL gtid_purged = '+aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa:1-5'")
+    start(job.source, "SET GLOBAL gtid_purged = '+aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa:1-5'").result()
     assert "start over" in str(job.blocked())

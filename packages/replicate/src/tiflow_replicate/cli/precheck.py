@@ -2,7 +2,7 @@
 
 import click
 
-from tiflow import InvalidArgument
+from tiflow.errors import InvalidArgument
 from tiflow.cli.plugin import command, echo, load_config, only_on_linux, print_data
 
 

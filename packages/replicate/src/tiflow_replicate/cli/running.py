@@ -8,7 +8,9 @@ from typing import TypeVar
 import click
 import msgspec
 
-from tiflow import FailedPrecondition, JobInfo, NotFound, OutcomeUnknown, Unavailable
+from tiflow.errors import FailedPrecondition, OutcomeUnknown, Unavailable
+from tiflow.types import JobInfo
+from tiflow import NotFound
 from tiflow.cli.plugin import (
     JOB,
     command,
@@ -108,7 +110,7 @@ def skip(job_id: str, source: str | None) -> None:
 
 
 def _running_job(job_id: str) -> JobInfo:
-    job = connect().get(job_id)
+    job = connect().job(job_id).info()
     if job.type != "replicate":
         raise FailedPrecondition(f"job {job_id} has the type {job.type}; name a job of the type replicate")
     if job.ended:
@@ -118,7 +120,7 @@ def _running_job(job_id: str) -> JobInfo:
 
 def _ask(job_id: str, route: str, shape: type[T], post: object = None) -> T:
     """Raises NotFound for the status 404, and FailedPrecondition for other errors of the job master."""
-    reply = connect().ask(job_id, route, post=post)
+    reply = connect().job(job_id).ask(route, post=post)
     if reply.status >= 400:
         message = reply.body.decode(errors="replace")
         with suppress(msgspec.DecodeError, KeyError):
