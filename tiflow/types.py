@@ -4,12 +4,13 @@ from tiflow.client.files import TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
-from tiflow.replay.perform import CurrentStep
 from tiflow.security.audit import AuditCheck
 from tiflow.security.audit import AuditLine
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
+from tiflow.python.running import CurrentAttempt
+from tiflow.spec.options import Options
 from tiflow.views.attempts import Attempt
 from tiflow.views.attempts import ErrorGroup
 from tiflow.views.attempts import JobErrors
@@ -55,7 +56,7 @@ __all__ = [
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
-    "CurrentStep",
+    "CurrentAttempt", "Options",
     "Dashboard",
     "Deployment",
     "Diagnosis",

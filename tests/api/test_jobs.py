@@ -14,10 +14,8 @@ import pytest
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, TaskFailed
-from tiflow.spec.model import RetryPolicy
 
 WORK = [str(REPOSITORY / "tests/support/work")]
-ONCE = RetryPolicy(attempts=1)
 
 
 def test_results_come_back_in_the_order_of_the_items(cluster: Cluster):
@@ -145,10 +143,9 @@ def test_the_output_of_a_function_is_in_its_log(cluster: Cluster):
 
 def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cluster):
     client = cluster.client()
-    retry = RetryPolicy(attempts=3, backoff_s=0.01)
 
-    again = start_map(client, "marks:fail_until", [[2]], path=WORK, retry=retry)
-    never = start_map(client, "marks:fail", ["x"], path=WORK, retry=retry)
+    again = start_map(client, "marks:fail_until", [[2]], path=WORK, retries=2, backoff=0.01)
+    never = start_map(client, "marks:fail", ["x"], path=WORK, retries=2, backoff=0.01)
 
     assert list(again.results()) == [2]
     with pytest.raises(TaskFailed, match=f"task 0 of group main of job {never.id}: ValueError: no luck with x"):
@@ -161,7 +158,7 @@ def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cl
 
 
 def test_a_worker_process_that_dies_fails_only_its_own_task(cluster: Cluster):
-    job = start_map(cluster.client(), "marks:die", [0], path=WORK, retry=ONCE)
+    job = start_map(cluster.client(), "marks:die", [0], path=WORK, retries=0)
     others = start_map(cluster.client(), "marks:echo", range(50), path=WORK)
 
     assert "exit code 3" in next(job.results(details=True)).error
@@ -191,8 +188,8 @@ def test_a_missing_function_is_not_retried(cluster: Cluster):
 
 def test_a_task_that_times_out_fails(cluster: Cluster):
     client = cluster.client()
-    python = start_map(client, "marks:slow", [600], path=WORK, timeout_s=0.3, retry=ONCE)
-    command = client.command(["sleep", "600"], timeout_s=0.3, retry=ONCE)
+    python = start_map(client, "marks:slow", [600], path=WORK, timeout=0.3, retries=0)
+    command = client.command(["sleep", "600"], timeout=0.3, retries=0)
 
     assert python.wait(timeout=60).state == "failed"
     assert command.wait(timeout=60).state == "failed"
@@ -243,7 +240,7 @@ def test_every_master_answers_requests_for_the_leader(cluster: Cluster):
 
 def test_a_job_file_is_run_and_followed_to_its_end(cluster: Cluster, tmp_path: Path):
     (tmp_path / "double.py").write_text("def double(item):\n    return 2 * item\n")
-    (tmp_path / "job.toml").write_text('type = "python"\nfunction = "double:double"\nitems = [1, 2, 3]\n')
+    (tmp_path / "job.toml").write_text('function = "double:double"\nitems = [1, 2, 3]\n')
     output = tmp_path / "out.jsonl"
 
     output.write_text("of an earlier job\n")

@@ -99,7 +99,7 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
 
     look.__module__ = version.__module__ = "__main__"
     with cluster.client().executor(
-        env=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"], path=[]
+        packages=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"], path=[]
     ) as pool:
         answer, *rest = pool.submit(look).result(60)
 
@@ -113,7 +113,7 @@ def test_an_environment_is_built_once_for_each_project_and_survives_a_restart(cl
 
     def run(**options) -> tuple[int, set[str]]:
         argv = ["sh", "-c", "shop; echo $MODE $VIRTUAL_ENV; echo >> $VIRTUAL_ENV/pyvenv.cfg && echo changed; true"]
-        job = client.command(argv, count=6, env=["shop"], env_vars={"MODE": "x"}, result="stdout", **options)
+        job = client.command(argv, count=6, packages=["shop"], env={"MODE": "x"}, result="stdout", **options)
         outputs = set(job.results())
         return builds(cluster, job.id), outputs
 
@@ -177,9 +177,9 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
     monkeypatch.chdir(top)
     subprocess.run([find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable], check=True)
     client = cluster.client()
-    jobs = [client.command(["app"], working_dir=".", env=env, env_vars={"PATH": "/bin"}, result="stdout")]
+    jobs = [client.command(["app"], working_dir=".", packages=env, env={"PATH": "/bin"}, result="stdout")]
     (top / "libs/large/large.py").write_text("VERSION = 'edited'")
-    jobs += [start_map(client, "app:child", [0], working_dir=".", env=env, path=[])]
+    jobs += [start_map(client, "app:child", [0], working_dir=".", packages=env, path=[])]
     top.rename(tmp_path / "moved")
 
     assert [next(job.results()) for job in jobs] == ["7 mine 3 1\n", "7 edited 3 1\n"]
@@ -188,7 +188,7 @@ def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app
 
 def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_path: Path):
     write(tmp_path, {"src/app.py": "import other", "more/other.py": "print(1)"})
-    options = {"working_dir": tmp_path, "env_vars": {"PYTHONPATH": "more"}}
+    options = {"working_dir": tmp_path, "env": {"PYTHONPATH": "more"}}
     job = cluster.client().command([sys.executable, "-m", "app"], result="stdout", **options)
 
     assert next(job.results()) == "1\n"
@@ -219,16 +219,16 @@ def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path,
     client.projects.set("other")
     for number in range(BUILDS_MAX):
         make_source(wheels, f"stuck{number}", code)
-        client.command(["true"], env=[f"stuck{number}"])
+        client.command(["true"], packages=[f"stuck{number}"])
     eventually(lambda: len(os.listdir(tmp_path)) == BUILDS_MAX)
 
-    assert not client.command(["till"], env=["till"], project="other").wait(timeout=30).error
+    assert not client.command(["till"], packages=["till"], project="other").wait(timeout=30).error
     cluster.kill("e1")
 
 
 def test_a_build_on_a_full_disk_offers_the_tasks_to_other_executors(cluster: Cluster, wheels: Path):
     make_source(wheels, "full", "open('/dev/full', 'wb', 0).write(b'x')")
-    job = cluster.client().command(["true"], env=["full"], retries_max=0)
+    job = cluster.client().command(["true"], packages=["full"], retries=0)
 
     eventually(lambda: builds(cluster, job.id, "no_room_for_tasks"))
     job.cancel()
@@ -249,7 +249,7 @@ def test_the_work_of_a_relay_ends_with_its_build():
 
 
 def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(cluster: Cluster):
-    job = start_map(cluster.client(), "builtins:abs", range(300), env=["shop==3"]).wait(timeout=60)
+    job = start_map(cluster.client(), "builtins:abs", range(300), packages=["shop==3"]).wait(timeout=60)
 
     assert job.failed == 300
     assert "env = [shop==3] cannot be built: uv: " in job.error
@@ -270,7 +270,7 @@ time.sleep(600)
 """
     make_source(wheels, "slow", code)
     client = cluster.client()
-    job = start_map(client, "builtins:abs", [1], env=["slow"])
+    job = start_map(client, "builtins:abs", [1], packages=["slow"])
 
     eventually(lambda: "executor e1 builds the environment" in client.job(job.id).info().waiting)
     eventually(lambda: "building" in [event.kind for event in client.job(job.id).history().events])
@@ -285,7 +285,7 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
     make_wheel(wheels, "numpy", "0.1")
     monkeypatch.chdir(tmp_path)
     client, numpy = cluster.client(), pytest.importorskip("numpy")
-    with client.executor(env=["numpy==0.1"], working_dir=".") as pool:
+    with client.executor(packages=["numpy==0.1"], working_dir=".") as pool:
         for size in (1, 100_000):
             error = pool.submit(len, numpy.ones(size)).exception(60)
             assert f"the executor has numpy==0.1, and this process numpy=={numpy.__version__}" in str(error)
@@ -296,12 +296,14 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
     with pytest.raises(tiflow.TaskFailed, match=r'in `env`; if it is your own code, send it with working_dir="."'):
-        start(client, __import__, "later", retry=tiflow.RetryPolicy(1)).result()
+        start(client, __import__, "later", retries=0).result()
     with pytest.raises(TypeError, match="a pool keeps no files"):
         client.executor(outputs=["*"])
 
     Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
-    assert 'requires-python = ">=4"' in client.command(["true"], env="pyproject.toml").wait(timeout=60).error
+    assert (
+        'requires-python = ">=4"' in client.command(["true"], packages="pyproject.toml").wait(timeout=60).error
+    )
 
 
 def test_a_build_that_was_lost_with_its_executor_is_no_failed_attempt(cluster: Cluster, wheels: Path, tmp_path: Path):
@@ -315,7 +317,7 @@ def build_wheel(directory, *_, **__):
 """
     make_wheel(tmp_path, "again", "1")
     make_source(wheels, "again", code)
-    job = cluster.client().command(["again"], env=["again"], result="stdout", retry=tiflow.RetryPolicy(1))
+    job = cluster.client().command(["again"], packages=["again"], result="stdout", retries=0)
     eventually((tmp_path / "began").exists)
     cluster.kill("e1")
     cluster.restart("e1")
@@ -327,10 +329,10 @@ def test_the_least_recently_used_environments_are_removed_unless_a_worker_uses_t
     client, prefix = cluster.client(), "__import__('sys').prefix"
 
     def build(name: str) -> Path:
-        job = client.command(["printenv", "VIRTUAL_ENV"], env=[name], result="stdout")
+        job = client.command(["printenv", "VIRTUAL_ENV"], packages=[name], result="stdout")
         return Path(next(job.results()).strip())
 
-    with client.executor(env=["large"]) as pool:
+    with client.executor(packages=["large"]) as pool:
         of_idle_worker = Path(pool.submit(eval, prefix).result(60))
         unused, newest = build("larger"), build("largest")
 
@@ -349,8 +351,8 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
         return next(start_map(client, "builtins:eval", [f"__import__('{name}').__file__"], **options).results())
 
     assert file_of("click", env="mine") == file_of("click", env=venv) == f"{venv}/{SITE}/click.py"
-    assert "cannot run its bin/python" in client.command(["true"], env="/none").wait(timeout=60).error
-    assert 'write a list: ["shop"]' in client.command(["true"], env="shop").wait(timeout=60).error
+    assert "cannot run its bin/python" in client.command(["true"], packages="/none").wait(timeout=60).error
+    assert 'write a list: ["shop"]' in client.command(["true"], packages="shop").wait(timeout=60).error
 
     monkeypatch.setattr("site.getusersitepackages", lambda: f"{venv}/{SITE}")
     monkeypatch.setattr(sys, "path", [*sys.path, f"{venv}/{SITE}"])
@@ -358,7 +360,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     assert file_of("mine") == f"{venv}/{SITE}/mine.py"
     assert not file_of("click").startswith(str(venv))
     with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
-        next(start_map(client, "mine:f", [1], env=["shop"]).results())
+        next(start_map(client, "mine:f", [1], packages=["shop"]).results())
 
 
 def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_path: Path):
@@ -380,9 +382,9 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
         cluster = new_cluster(masters=1, executors=1, executor_config=config)
         client = cluster.client()
         argv = ["sh", "-c", "shop; env; grep -r s3cret $VIRTUAL_ENV; true"]
-        output = next(client.command(argv, env=["shop"], result="stdout").results())
+        output = next(client.command(argv, packages=["shop"], result="stdout").results())
         unlisted = "shop @ ${UV_DEFAULT_INDEX}/../shop-1-py3-none-any.whl"
-        errors = [client.command(["true"], env=[one]).wait(timeout=60).error for one in ("spy", unlisted)]
+        errors = [client.command(["true"], packages=[one]).wait(timeout=60).error for one in ("spy", unlisted)]
         own = []
         for place in ("simple", "corp"):  # the first needs the password of the executor
             index = f'[[tool.uv.index]]\nurl = "http://127.0.0.1:{server.server_port}/{place}"\ndefault = true'
@@ -411,4 +413,4 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
 )
 def test_a_wrong_env_is_refused(cluster: Cluster, env: object, error: str):
     with pytest.raises(tiflow.errors.InvalidArgument, match=error):
-        start(cluster.client(), abs, 1, env=env).result()
+        start(cluster.client(), abs, 1, packages=env).result()

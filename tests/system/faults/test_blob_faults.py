@@ -143,7 +143,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
 def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
     patch = "from tiflow.exec.prepare import blobs; blobs.WAIT_S_MAX = 0.5"
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
-    job = submit(cluster.client(), retry=tiflow.RetryPolicy(attempts=1))
+    job = submit(cluster.client(), retries=0)
     for name in ("e1", "e2"):
         cluster.pause(name)
     for name in ("e1", "e2"):
@@ -164,8 +164,8 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     (tmp_path / "e1").touch()
     handle, small = client.put(DATA), client.put(DATA[:10_000])  # the planner does not care where the small one is
     assert stores.holders(cluster) == ["m1", "e2"]
-    assert start(client, len, small, retry=tiflow.RetryPolicy(attempts=1), job_timeout_s=LONG_S).result() == 10_000
-    assert list(start_map(client, len, [handle] * 4, retry=tiflow.RetryPolicy(attempts=1)).results()) == [len(DATA)] * 4
+    assert start(client, len, small, retries=0, deadline=LONG_S).result() == 10_000
+    assert list(start_map(client, len, [handle] * 4, retries=0).results()) == [len(DATA)] * 4
 
     (tmp_path / "m1").touch()
     with pytest.raises(tiflow.errors.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
@@ -173,7 +173,7 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     assert start(client, len, handle).result() == len(DATA)
     client.admin.drain("e2")
     with pytest.raises(tiflow.TaskFailed, match="executor e1 has no room for 3 MiB"):
-        start(client, len, handle, retry=tiflow.RetryPolicy(attempts=1)).result()
+        start(client, len, handle, retries=0).result()
 
 
 def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):
@@ -196,11 +196,11 @@ def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluste
     client = cluster.client()
     make = f"mkdir {tmp_path}/{{index}} || {str(can_repeat).lower()} && echo {{index}} > made"
     groups = [
-        {"name": "a", "argv": ["sh", "-c", make], "count": 4, "outputs": ["made"], "attempts": 1},
+        {"name": "a", "argv": ["sh", "-c", make], "count": 4, "outputs": ["made"], "retries": 0},
         {"name": "gate", "argv": ["sh", "-c", f"until test -e {tmp_path}/go; do sleep 0.05; done"], "after": ["a"]},
         {"name": "b", "argv": ["sh", "-c", "cat a/*/made"], "after": ["a", "gate"], "inputs": [{"group": "a"}]},
     ]
-    groups[2] |= {"count": 3, "result": "stdout", "attempts": 1}
+    groups[2] |= {"count": 3, "result": "stdout", "retries": 0}
     job = client.start(parse_job({"group": groups}, "job", None))
     eventually(lambda: job.info().succeeded == 4)
     lost = [task.index for task in client.job(job.id).tasks(group="a") if task.executor == "e1"]

@@ -15,7 +15,6 @@ from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.cli.main import main
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.spec.model import RetryPolicy
 
 ESCAPES = "\x1b]0;owned\x07\x1b[2J\x9b1m\u202e\r."
 TASKS = """
@@ -61,7 +60,7 @@ def test_commands_escape_the_text_of_tasks_and_executors(
         return "".join(capsys.readouterr())
 
     client = target.client()
-    job = start_map(client, "evil:fail", [ESCAPES], path=target.directory, id="x", retry=RetryPolicy(attempts=1))
+    job = start_map(client, "evil:fail", [ESCAPES], path=target.directory, id="x", retries=0)
     job.wait(timeout=60)
     commands = [f"job {name} x" for name in ("get", "events", "tasks", "results", "wait", "explain")]
     commands = ["executor list", "cluster status", "status", "events", "job list", *commands]

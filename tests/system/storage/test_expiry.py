@@ -36,7 +36,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         masters=3, executors=1, master_config=config, patches=dict.fromkeys(("m1", "m2", "m3"), FAST)
     )
     client = cluster.client()
-    client.command(["false"], id="failed", retries_max=0).wait(timeout=30)
+    client.command(["false"], id="failed", retries=0).wait(timeout=30)
     start_map(client, "operator:neg", [1], id="succeeded").wait(timeout=30)
     eventually(lambda: client.admin.cluster_status().archived == 2)
     before = client.job("succeeded").info(), list(client.job("succeeded").history().events)

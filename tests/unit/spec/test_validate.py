@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
 from tiflow.rpc.api import SubmitJob, decode_request, encode
-from tiflow.sched.state.commands import DrainExecutor, SetProject
-from tiflow.spec.field_errors import NAMES, InvalidField
+from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
     MEMBER_RETRY,
@@ -240,15 +239,6 @@ def test_an_error_about_a_job_file_uses_its_keys_and_units():
             check_job(job)
         assert message in str(refusal.value.in_file("job.toml"))
         assert str(refusal.value.in_file("job.toml")).startswith("job.toml: ")
-
-
-def test_all_translated_names_are_those_of_fields():
-    known = {field.name for kind in (JobSpec, GroupSpec, DrainExecutor, SetProject) for field in fields(kind)}
-    known |= {f"retry.{field.name}" for field in fields(RetryPolicy)} | {
-        f"limits.{field.name}" for field in fields(Limits)
-    }
-
-    assert NAMES.keys() <= known
 
 
 def test_a_retry_policy_takes_missing_fields_from_another():
