@@ -11,10 +11,9 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.support.calls import start
-from tests.support.calls import steps_of
 import tiflow
 from bench.processes import cpu_s, tree
+from tests.support.calls import start, steps_of
 from tests.support.cluster import Cluster, eventually
 
 MASTERS, SLOTS = int(os.environ.get("MASTERS", "3")), 16

@@ -19,16 +19,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import click
 from rich.console import Console
 from rich.table import Table
 
-from tests.support.calls import start_map
-from typing import Any
 import tiflow
 from bench.failover import WORK
 from bench.processes import rss_mb, tree
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.network import Network, enter_own_network
 from tests.support.work import marks

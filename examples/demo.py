@@ -23,8 +23,8 @@ from rich.console import Console
 from rich.table import Table
 from wordcount import count_words
 
-from tiflow.client import job as job_module
 import tiflow
+from tiflow.client import job as job_module
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent

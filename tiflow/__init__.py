@@ -1,11 +1,11 @@
 """tiflow: a highly available distributed task scheduler.
 
-The public API consists of the names in `__all__`, of `tiflow.aio` for asyncio, of `tiflow.framework` for job types,
-of `tiflow.testing` for their tests, of `tiflow.cli.plugin` for their commands, and of `tiflow.joblib`. Everything
-else may change in any release.
+The public API consists of the names in `__all__`, of the errors in `tiflow.errors`, of the records in `tiflow.types`,
+of `tiflow.framework` for job types, of `tiflow.testing` for their tests, of `tiflow.cli.plugin` for their commands,
+and of `tiflow.joblib`. Everything else may change in any release.
 
-The suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms` is a point in
-time, in milliseconds since 1970.
+In records, the suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms`
+is a point in time, in milliseconds since 1970.
 
 `import tiflow` is fast, because each name is loaded when it is first used.
 
@@ -19,87 +19,40 @@ Example::
 
     with tiflow.connect() as client:
         print(tiflow.gather(square.map(range(10))))
-        client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
+        client.command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from tiflow.client.public import *
+    from tiflow import errors as errors
+    from tiflow import types as types
+    from tiflow.client.client import Client
+    from tiflow.client.connect import connect, put
+    from tiflow.client.job import Job
+    from tiflow.client.shipping.refs import Ref
+    from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
+    from tiflow.python.future import Future
+    from tiflow.sdk.current import current
+    from tiflow.sdk.task import Task, task
+    from tiflow.sdk.waiting import as_completed, gather, wait
+    from tiflow.sdk.workflow import Workflow, signal, sleep, workflow
+    from tiflow.spec.job_file import load_job
 
 __version__ = "0.1.0.dev0"
 __all__ = [
-    "Alert",
-    "AlreadyExists",
-    "Attempt",
-    "AuditCheck",
-    "AuditLine",
-    "BrokenPool",
     "Canceled",
     "Client",
-    "ClusterEvent",
-    "ClusterInfo",
-    "ClusterOverview",
-    "Dashboard",
-    "Deployment",
-    "Diagnosis",
-    "ErrorGroup",
-    "ExecutorInfo",
-    "Explanation",
-    "FailedPrecondition",
-    "Finding",
-    "FollowUpInfo",
     "Future",
-    "GroupProgress",
-    "Handle",
-    "HoldInfo",
-    "Internal",
-    "InvalidArgument",
     "Job",
-    "JobChange",
-    "JobErrors",
-    "JobEvent",
-    "JobHandle",
-    "JobInfo",
-    "JobList",
-    "JobSpec",
-    "JobSteps",
-    "JobStory",
-    "LogChunk",
-    "MasterInfo",
-    "MemberInfo",
-    "MemberReply",
     "NotFound",
-    "OutcomeUnknown",
-    "PermissionDenied",
-    "PlacedTask",
-    "PoolExecutor",
-    "Principal",
-    "Problem",
-    "ProjectInfo",
-    "Rejected",
+    "Ref",
     "RemoteError",
-    "ResourceExhausted",
-    "Result",
-    "RunInfo",
-    "ScheduleInfo",
-    "SecretInfo",
-    "StepInfo",
     "Task",
-    "TaskAttempts",
     "TaskFailed",
-    "TaskFile",
-    "TaskInfo",
-    "TaskStep",
-    "TaskStopped",
     "TiflowError",
-    "Timeline",
-    "TokenInfo",
-    "Unauthenticated",
-    "Unavailable",
     "Workflow",
-    "__version__",
     "as_completed",
     "connect",
     "current",
@@ -113,28 +66,40 @@ __all__ = [
     "workflow",
 ]
 
-#: names that tasks and job masters use; they are loaded without the client
-_WITHOUT_CLIENT = {
+#: the module that defines each public name
+_MODULES = {
+    "Canceled": "tiflow.errors",
+    "Client": "tiflow.client.client",
     "Future": "tiflow.python.future",
+    "Job": "tiflow.client.job",
+    "NotFound": "tiflow.errors",
+    "Ref": "tiflow.client.shipping.refs",
+    "RemoteError": "tiflow.errors",
     "Task": "tiflow.sdk.task",
-    "TaskStopped": "tiflow.errors",
-    "task": "tiflow.sdk.task",
-    **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.sdk.waiting"),
-    **dict.fromkeys(("Workflow", "workflow", "sleep", "signal"), "tiflow.sdk.workflow"),
+    "TaskFailed": "tiflow.errors",
+    "TiflowError": "tiflow.errors",
+    "Workflow": "tiflow.sdk.workflow",
+    "as_completed": "tiflow.sdk.waiting",
+    "connect": "tiflow.client.connect",
     "current": "tiflow.sdk.current",
-    **dict.fromkeys(("RemoteError", "TaskFailed", "TiflowError"), "tiflow.errors"),
-    **dict.fromkeys(("FailedPrecondition", "InvalidArgument", "NotFound"), "tiflow.errors"),
-    **dict.fromkeys(("OutcomeUnknown", "ResourceExhausted", "Unavailable"), "tiflow.errors"),
-    "JobInfo": "tiflow.views.records",
+    "gather": "tiflow.sdk.waiting",
+    "load_job": "tiflow.spec.job_file",
+    "put": "tiflow.client.connect",
+    "signal": "tiflow.sdk.workflow",
+    "sleep": "tiflow.sdk.workflow",
+    "task": "tiflow.sdk.task",
+    "wait": "tiflow.sdk.waiting",
+    "workflow": "tiflow.sdk.workflow",
 }
-
 
 if not TYPE_CHECKING:  # type checkers must not accept misspelled names
 
     def __getattr__(name: str) -> Any:
-        if name not in __all__:
+        if name in ("errors", "types"):
+            return import_module(f"tiflow.{name}")
+        if name not in _MODULES:
             raise AttributeError(f"module 'tiflow' has no attribute {name!r}")
-        value = getattr(import_module(_WITHOUT_CLIENT.get(name, "tiflow.client.public")), name)
+        value = getattr(import_module(_MODULES[name]), name)
         globals()[name] = value
         return value
 

@@ -4,48 +4,39 @@ from tiflow.client.files import TaskFile
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
-from tiflow.security.audit import AuditCheck
-from tiflow.security.audit import AuditLine
+from tiflow.python.running import CurrentAttempt
+from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
-from tiflow.python.running import CurrentAttempt
 from tiflow.spec.options import Options
-from tiflow.views.attempts import Attempt
-from tiflow.views.attempts import ErrorGroup
-from tiflow.views.attempts import JobErrors
-from tiflow.views.attempts import PlacedTask
-from tiflow.views.diagnosis import Diagnosis
-from tiflow.views.diagnosis import Finding
+from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask
+from tiflow.views.diagnosis import Diagnosis, Finding
 from tiflow.views.events import ClusterEvent
-from tiflow.views.overview import Alert
-from tiflow.views.overview import ClusterOverview
-from tiflow.views.overview import Dashboard
-from tiflow.views.overview import Problem
-from tiflow.views.records import ClusterInfo
-from tiflow.views.records import Deployment
-from tiflow.views.records import ExecutorInfo
-from tiflow.views.records import Explanation
-from tiflow.views.records import FollowUpInfo
-from tiflow.views.records import GroupProgress
-from tiflow.views.records import HoldInfo
-from tiflow.views.records import JobChange
-from tiflow.views.records import JobEvent
-from tiflow.views.records import JobInfo
-from tiflow.views.records import MasterInfo
-from tiflow.views.records import MemberInfo
-from tiflow.views.records import MemberReply
-from tiflow.views.records import ProjectInfo
-from tiflow.views.records import RunInfo
-from tiflow.views.records import ScheduleInfo
-from tiflow.views.records import SecretInfo
-from tiflow.views.records import TaskInfo
-from tiflow.views.records import TaskStep
-from tiflow.views.steps import JobSteps
-from tiflow.views.steps import StepInfo
-from tiflow.views.attempts import JobDetails
-from tiflow.views.attempts import JobHistory
-from tiflow.views.records import CheckpointInfo
+from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
+from tiflow.views.records import (
+    CheckpointInfo,
+    ClusterInfo,
+    Deployment,
+    ExecutorInfo,
+    Explanation,
+    FollowUpInfo,
+    GroupProgress,
+    HoldInfo,
+    JobChange,
+    JobEvent,
+    JobInfo,
+    MasterInfo,
+    MemberInfo,
+    MemberReply,
+    ProjectInfo,
+    RunInfo,
+    ScheduleInfo,
+    SecretInfo,
+    TaskInfo,
+    TaskStep,
+)
+from tiflow.views.steps import JobSteps, StepInfo
 
 __all__ = [
     "Alert",
@@ -56,7 +47,7 @@ __all__ = [
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
-    "CurrentAttempt", "Options",
+    "CurrentAttempt",
     "Dashboard",
     "Deployment",
     "Diagnosis",
@@ -80,6 +71,7 @@ __all__ = [
     "MasterInfo",
     "MemberInfo",
     "MemberReply",
+    "Options",
     "PlacedTask",
     "Principal",
     "Problem",

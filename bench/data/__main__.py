@@ -12,10 +12,9 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.support.calls import start
-from tests.support.calls import start_map
 import tiflow
 from tests.support import stores
+from tests.support.calls import start, start_map
 from tests.support.cluster import Cluster
 
 MIB = 1 << 20

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from tests.support.calls import start_map
 import tiflow
 from bench.processes import cpu_s, tree
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster
 
 Figures: TypeAlias = dict[str, float]

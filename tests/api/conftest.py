@@ -12,10 +12,10 @@ deleted after each test, so the order of the tests does not matter.
 from collections.abc import Iterator
 from contextlib import suppress
 
-from tests.support.calls import spec_of
 import pytest
 
 import tiflow
+from tests.support.calls import spec_of
 from tests.support.cluster import Cluster, eventually
 
 RESIDENT = "resident"  #: the name of the project and of the schedule that belong to no test

@@ -12,12 +12,12 @@ import time
 import urllib.error
 from collections.abc import Iterator
 from pathlib import Path
-
-from tests.support.calls import steps_of
 from typing import Any
+
 import pytest
 
 import tiflow
+from tests.support.calls import steps_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, replay, run, same, wait_for
 

@@ -6,13 +6,12 @@ import re
 import tarfile
 from pathlib import Path
 
-from tests.support.calls import spec_of
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 import pytest
 
+from tests.support.calls import spec_of, start_map
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
+from tiflow.client import job as job_module
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, TaskFailed
 
 WORK = [str(REPOSITORY / "tests/support/work")]
@@ -32,7 +31,9 @@ def test_each_of_ten_thousand_tasks_finishes_once(cluster: Cluster):
     job = start_map(client, "marks:echo", range(10_000), path=WORK)
 
     assert list(job.results()) == list(range(10_000))
-    finishes = [index for ended in job_module.task_ends(client.job(job.id)) for index in range(ended.start, ended.stop)]
+    finishes = [
+        index for ended in job_module.task_ends(client.job(job.id)) for index in range(ended.start, ended.stop)
+    ]
     assert sorted(finishes) == list(range(10_000))
 
 

@@ -41,7 +41,9 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
     assert "is succeeded: 5 of 5 tasks succeeded" in retried.stdout
     assert sorted((tmp_path / "ran").read_text().split()) == ["0", "1", "2", "3", "3", "4"]
     assert [result.ok for result in job.results(details=True)] == [True] * 5
-    assert next(event.by for event in cluster.client().job(job.id).history().events if event.kind == "retried") == "ada"
+    assert (
+        next(event.by for event in cluster.client().job(job.id).history().events if event.kind == "retried") == "ada"
+    )
     again = cluster.cli("job", "retry", job.id)
     assert (again.returncode != 0, "no task to retry" in again.stderr) == (True, True)
 

@@ -20,10 +20,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work import pooled
 from tests.support.work.pooled import notes, square
@@ -746,7 +746,9 @@ def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Clien
 
     frame = [0]
     for function in (sum, lambda item: item[0] * len(frame)):  # the second one brings the frame, too
-        assert list(pool.map(function, frames())) == list(start_map(client, function, frames()).results()) == [0, 1, 2]
+        assert (
+            list(pool.map(function, frames())) == list(start_map(client, function, frames()).results()) == [0, 1, 2]
+        )
 
 
 def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):

@@ -7,14 +7,13 @@ import shutil
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-
-from tests.support.calls import spec_of
-from tests.support.calls import start_map
 from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
 import tiflow
+from tests.support.calls import spec_of, start_map
 from tests.support.cluster import Cluster
 from tiflow.spec import packs
 

@@ -3,10 +3,10 @@
 import gc
 import operator
 
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.client.calls import pool_job

@@ -14,11 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import joblib
-from tests.support.calls import spec_of
 import pytest
 
 import tiflow
 import tiflow.joblib
+from tests.support.calls import spec_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client.calls import pools

@@ -14,7 +14,7 @@ from tiflow.client.client import Client
 from tiflow.client.connection import current_connection, oldest_connection
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.local_cluster import LocalCluster
-from tiflow.client.shipping.refs import Handle
+from tiflow.client.shipping.refs import Ref
 from tiflow.client.submission import check_imported
 from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -131,7 +131,7 @@ def current_client() -> Client:
     return _automatic.setdefault(task, Client())  # the first thread wins
 
 
-def put(value: T, *, project: str = "") -> Handle[T]:
+def put(value: T, *, project: str = "") -> Ref[T]:
     """Store a value in the current cluster, as `Client.put` does."""
     return current_client().put(value, project=project)
 

@@ -124,8 +124,7 @@ class Connection:
         self._attach()
 
     def _attach(self) -> None:
-        """Create the sub-clients."""
-        raise NotImplementedError
+        """Create the sub-clients, if there are any."""
 
     def _new_calls(self) -> "Pools":
         raise NotImplementedError

@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
 from tiflow.base import ids
 from tiflow.base.arguments import check_type
-from tiflow.base.clock import Clock
 from tiflow.base.startup import Deferred
+from tiflow.client.connection import Connection
+from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
-from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.job_file import in_project, with_options
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
 from tiflow.views.records import ScheduleInfo
 
 if TYPE_CHECKING:
-    from tiflow.client.handle import JobHandle
     from tiflow.client.shipping import ship as shipping
-    from tiflow.client.shipping.uploads import Upload
 else:  # most commands do not need it
     shipping = Deferred("tiflow.client.shipping.ship")
 
@@ -37,21 +33,9 @@ class Schedules:
         client.schedules.create("nightly", spec, "30 2 * * *", timezone="Europe/Berlin")
     """
 
-    def __init__(
-        self,
-        masters: MasterChannel,
-        rng: random.Random,
-        clock: Clock,
-        handle: Callable[[str, int], JobHandle],
-        project: str,
-        new_upload: Callable[..., Upload],
-    ) -> None:
-        self._new_upload = new_upload
-        self._masters = masters
-        self._rng = rng
-        self._clock = clock
-        self._handle = handle
-        self._project = project
+    def __init__(self, client: Connection) -> None:
+        self._client = client
+        self._masters = client._masters
 
     def create(
         self,
@@ -85,9 +69,9 @@ class Schedules:
                 "run-once" to start a single run for all of them.
             paused: Create the schedule in the paused state.
             replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
-            project: See `Client.submit`.
-            on_failure: See `Client.submit`. It also reports a run that could not start.
-            on_success: See `Client.submit`.
+            project: See `Client.start`.
+            on_failure: See `Client.start`. It also reports a run that could not start.
+            on_success: See `Client.start`.
             dry_run: Change nothing, and return the schedule as it would be, with its next five times.
 
         Raises:
@@ -100,17 +84,19 @@ class Schedules:
         spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         request = api.CreateSchedule(
             name=name,
-            spec=in_project(structs.replace(spec, id=name), project, self._project),
+            spec=in_project(structs.replace(spec, id=name), project, self._client.project),
             cron=cron,
             timezone=timezone,
             overlap=overlap,
             missed=missed,
             paused=paused,
             replaces=replace,
-            token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same schedule
+            token=ids.new_uid(
+                self._client._rng
+            ),  # generated once, so that a repeated request finds the same schedule
             dry_run=dry_run,
         )
-        upload = self._new_upload(request.spec.project, dry_run=dry_run)
+        upload = self._client._new_upload(request.spec.project, dry_run=dry_run)
         with shipping.shipped(request.spec, upload, name) as spec:
             return self._masters.call(structs.replace(request, spec=spec))
 
@@ -138,7 +124,7 @@ class Schedules:
             NotFound: The schedule does not exist.
         """
         check_type("name", name, str)
-        token = ids.new_uid(self._rng)
+        token = ids.new_uid(self._client._rng)
         request = api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, dry_run)
         if spec is None and (on_failure is not None or on_success is not None):
             raise InvalidArgument("spec: is missing; on_failure and on_success belong to the job, so pass it, too")
@@ -146,7 +132,7 @@ class Schedules:
             return self._masters.call(request)
         check_type("spec", spec, JobSpec)
         spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
-        with shipping.shipped(spec, self._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
+        with shipping.shipped(spec, self._client._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
             return self._masters.call(structs.replace(request, job=spec))
 
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
@@ -169,8 +155,8 @@ class Schedules:
         """Delete a schedule, but not its runs."""
         self._masters.call(api.DeleteSchedule(name=name), done_if=NotFound)
 
-    def trigger(self, name: str) -> JobHandle:
+    def trigger(self, name: str) -> Job[Any]:
         """Start a run now, even if another one has not ended or the schedule is paused. Raises NotFound."""
         with ids.submission_token() as token:
-            job = self._masters.call(api.TriggerSchedule(name, token, self._clock.now_ms()))
-        return self._handle(job.id, job.uid)
+            job = self._masters.call(api.TriggerSchedule(name, token, self._client._clock.now_ms()))
+        return Job(self._client, job.id, job.uid)

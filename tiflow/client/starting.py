@@ -149,7 +149,7 @@ def _clone(client: Connection, from_job: str, options: Mapping[str, Any], *, dry
     return submit(client, options.get("id") or "", lambda id, token, at_ms: api.CloneJob(from_job, id, token, at_ms))
 
 
-def put(client: Connection, value: Any, project: str) -> refs.Handle[Any]:
+def put(client: Connection, value: Any, project: str) -> refs.Ref[Any]:
     """See `Client.put`."""
     check_type("project", project, str)
     upload = upload_for(client, {"project": project})

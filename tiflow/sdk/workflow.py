@@ -15,7 +15,7 @@ from tiflow.spec.options import DEPLOY, Options, check_options
 from tiflow.spec.steps import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
-    from tiflow.client.handle import JobHandle
+    from tiflow.client.job import Job
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,7 +35,7 @@ class Workflow(Function, Generic[P, T]):
         """Run the function in this process, without its options. In another workflow, it takes steps for that one."""
         return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
 
-    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "JobHandle":
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Start a job on the cluster, and return it. The job does not need this process.
 
         Raises:
@@ -51,7 +51,7 @@ class Workflow(Function, Generic[P, T]):
 
         return submit(current_client(), self, args, kwargs)
 
-    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "JobHandle":
+    async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Like `start`, without blocking the event loop."""
         import asyncio  # most worker processes never need it
 

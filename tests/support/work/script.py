@@ -11,8 +11,8 @@ import threading
 from dataclasses import dataclass
 from typing import Any, NewType
 
-from tests.support.calls import start_map
 import tiflow
+from tests.support.calls import start_map
 
 SCALE = 10
 

@@ -30,13 +30,12 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import click
 from rich.console import Console
 
 from tests.support.calls import start_map
-from tiflow.client import job as job_module
-from typing import Any
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
 from tests.support.hanging import HangingShare
@@ -45,6 +44,7 @@ from tests.support.network import OUTSIDE, Network, can_lose, enter_own_network
 from tests.support.volumes import MIB, PowerCut
 from tests.support.work import marks
 from tests.system.chaos.history import Histories
+from tiflow.client import job as job_module
 from tiflow.client.job import Job
 from tiflow.errors import TiflowError
 
@@ -296,7 +296,9 @@ def find_problems(cluster: Cluster, load: Load, harmful: list[Job[Any]]) -> list
     for id, count in load.quick.items():
         if list(client.job(id).results()) != list(range(count)):
             problems.append(f"job {id}: wrong results")
-        finishes = Counter(i for ended in job_module.task_ends(client.job(id)) for i in range(ended.start, ended.stop))
+        finishes = Counter(
+            i for ended in job_module.task_ends(client.job(id)) for i in range(ended.start, ended.stop)
+        )
         if finishes != Counter(range(count)):
             problems.append(f"job {id}: finishes per task: {dict(finishes)}")
     for id, file in load.holding.items():

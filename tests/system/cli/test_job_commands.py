@@ -7,12 +7,12 @@ from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
 
-from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tiflow.cli.job import log_printer, results
 from tiflow.cli.main import main
+from tiflow.client import job as job_module
 
 Job = Callable[..., tuple[str, str]]
 JOB = r"""

@@ -54,9 +54,7 @@ with tiflow.connect() as client:
         assert pool.submit(price).result() == 7
     job = client.start(tiflow.load_job("job.toml"))
     assert [one.strip() for one in job.results()] == ["9437184 data/deep/large.bin"]
-    assert list(client.command(["/bin/pwd"], cwd="/usr", result="stdout").results()) == [
-        "/usr\n"
-    ]
+    assert list(client.command(["/bin/pwd"], cwd="/usr", result="stdout").results()) == ["/usr\n"]
     client.schedules.create("nightly", tiflow.load_job("nightly.toml"), cron="@daily")
     client.schedules.delete("nightly")
     assert job.id in [one.id for one in client.jobs()]

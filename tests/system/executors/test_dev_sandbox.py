@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tiflow.errors import NotFound
 from tiflow.exec.sandbox.policy import Kernel, Requirements, decide
 

@@ -7,9 +7,9 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.errors import NotFound
@@ -188,7 +188,9 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
 
     (task,) = job.tasks()
     assert (task.state, task.attempt, task.executor) == ("succeeded", 2, "e1")
-    steps = [(one.attempt, one.kind, one.executor) for one in client.job(job.id).history().tasks if one.kind != "started"]
+    steps = [
+        (one.attempt, one.kind, one.executor) for one in client.job(job.id).history().tasks if one.kind != "started"
+    ]
     assert steps == [(1, "placed", "sick"), (1, "lost", "sick"), (2, "placed", "e1"), (2, "succeeded", "e1")]
     assert "its agent died" in cluster.cli("job", "story", job.id, "--task", "main/0", check=True).stdout
     with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):

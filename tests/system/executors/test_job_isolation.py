@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from tests.support.calls import start_map
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, Cluster
 from tests.support.work.rude import POLITE, RUDE
 from tiflow.client.client import Client

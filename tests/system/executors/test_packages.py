@@ -14,12 +14,11 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from tests.support.calls import start
-from tests.support.calls import start_map
 import pytest
 from uv import find_uv_bin
 
 import tiflow
+from tests.support.calls import start, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.client.shipping import program
 from tiflow.exec.prepare.envs.cache import BUILDS_MAX
@@ -301,9 +300,7 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         client.executor(outputs=["*"])
 
     Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
-    assert (
-        'requires-python = ">=4"' in client.command(["true"], packages="pyproject.toml").wait(timeout=60).error
-    )
+    assert 'requires-python = ">=4"' in client.command(["true"], packages="pyproject.toml").wait(timeout=60).error
 
 
 def test_a_build_that_was_lost_with_its_executor_is_no_failed_attempt(cluster: Cluster, wheels: Path, tmp_path: Path):

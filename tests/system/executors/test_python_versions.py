@@ -1,11 +1,11 @@
 """Executors with different versions of Python."""
 
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster
 from tests.support.work.pooled import square
+from tiflow.client import job as job_module
 from tiflow.errors import FailedPrecondition
 from tiflow.python import versions
 

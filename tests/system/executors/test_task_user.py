@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc

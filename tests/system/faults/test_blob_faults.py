@@ -7,14 +7,13 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-
-from tests.support.calls import start
-from tests.support.calls import start_map
 from typing import Any
+
 import pytest
 
 import tiflow
 from tests.support import stores
+from tests.support.calls import start, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.spec.items import items_encode
 from tiflow.spec.job_file import parse_job
@@ -168,7 +167,9 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     assert list(start_map(client, len, [handle] * 4, retries=0).results()) == [len(DATA)] * 4
 
     (tmp_path / "m1").touch()
-    with pytest.raises(tiflow.errors.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
+    with pytest.raises(
+        tiflow.errors.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"
+    ):
         client.put(os.urandom(MIB))
     assert start(client, len, handle).result() == len(DATA)
     client.admin.drain("e2")

@@ -4,9 +4,9 @@ import shutil
 import subprocess
 from collections.abc import Callable
 
-from tests.support.calls import start_map
 import tiflow
 from tests.support import stores
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.test_blob_faults import CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
 

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock, Mock
 
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
-from tiflow.types import MasterInfo
 from tiflow.master.replica.clocks import Clocks, correction_ms
+from tiflow.types import MasterInfo
 
 NewCluster = Callable[..., Cluster]
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from tests.support.calls import start_map
 import pytest
 import sqlalchemy as sa
 
+from tests.support.calls import start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
 from tiflow.client.client import Client

@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
-from tests.support.calls import start_map
-from tests.support.calls import steps_of
 import pytest
 
 import tiflow
+from tests.support.calls import start_map, steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.volumes import MIB, PowerCut, small_disks
 from tests.support.work import single

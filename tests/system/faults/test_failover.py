@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks
+from tiflow.client import job as job_module
 from tiflow.exec.reports import journal, reporter
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security.local_key import LocalKey
@@ -278,7 +278,9 @@ def test_a_job_continues_while_one_process_after_the_other_is_killed(new_cluster
     results = list(job.results(details=True))
 
     assert [result.index for result in results if result.ok] == list(range(600))
-    finishes = [index for ended in job_module.task_ends(client.job(job.id)) for index in range(ended.start, ended.stop)]
+    finishes = [
+        index for ended in job_module.task_ends(client.job(job.id)) for index in range(ended.start, ended.stop)
+    ]
     assert sorted(finishes) == list(range(600))
 
 

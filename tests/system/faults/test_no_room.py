@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 from typing import Any
+
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
+from tiflow.client import job as job_module
 from tiflow.client.workflows.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
@@ -172,7 +172,9 @@ def test_old_results_give_way_to_new_work(new_cluster: NewCluster):
         assert jobs[-1].wait(timeout=LONG_S / 3).state == "succeeded"
 
     eventually(lambda: client.projects.get("default").data_bytes in range(600_000, 601_000))
-    assert [len(result.value) for job in jobs for result in job.results(details=True)] == list(range(300_000, 300_005))
+    assert [len(result.value) for job in jobs for result in job.results(details=True)] == list(
+        range(300_000, 300_005)
+    )
 
 
 def test_the_lease_of_a_lost_client_is_no_way_around_the_quota(new_cluster: NewCluster):
@@ -204,7 +206,10 @@ scheduling_loop.LIMITS = replace(scheduling_loop.LIMITS, stalled_max=1)
         return size
 
     holder = submit(client, hold.options(), (), {})
-    eventually(lambda: any(one.signal for one in client.job(holder.id).info().explanations) and not holder.info().running, LONG_S)
+    eventually(
+        lambda: any(one.signal for one in client.job(holder.id).info().explanations) and not holder.info().running,
+        LONG_S,
+    )
     waiting = submit(client, export.options(), ("waits", 600_000), {})
     wait_for_reason(client, waiting.id, "--data-max")
     wait_for_reason(client, client.command(["true"], selectors=["none"]).id, "wait for room")

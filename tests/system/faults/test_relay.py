@@ -5,9 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.network import Network, enter_own_network
 from tests.support.work import marks

@@ -43,7 +43,11 @@ def test_an_update_with_certificates_changes_only_what_differs(new_cluster: NewC
         cluster.kill(cluster.wait_leader())
         eventually(lambda: job.attempts() == {"master": 3, "worker-0": 2, "worker-1": 2})
         job.assert_exact()
-        events = [(one.by, one.message) for one in cluster.client().job(job.handle.id).history().events if one.kind == "updated"]
+        events = [
+            (one.by, one.message)
+            for one in cluster.client().job(job.handle.id).history().events
+            if one.kind == "updated"
+        ]
         assert events == [("ops", "config.worker-count"), ("ops", "config.worker-count, backoff-max")]
 
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from typing import Any
 import pytest
 from jupyter_client.manager import start_new_kernel
 

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 
@@ -41,7 +41,9 @@ def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster
         (attempt,) = client.job(job.id).history(1, attempts=True).attempts
         assert (attempt.outcome, attempt.reason[:10], attempt.exit_code) == ("failed", "ValueError", None)
         assert all(task.executor and task.duration_ms is not None for task in client.job(job.id).tasks())
-        assert [one.count for one in client.job(job.id).info(details=True).errors.errors] == [1_200], "the last 200 errors are cut"
+        assert [one.count for one in client.job(job.id).info(details=True).errors.errors] == [1_200], (
+            "the last 200 errors are cut"
+        )
     shown = cluster.cli("job", "tasks", job.id, "--state", "failed", "--start", "2", "--limit", "600", check=True)
     assert [int(line.split()[1]) for line in shown.stdout.splitlines()[1:]] == list(range(3, 1_202, 2))
     assert shown.stderr == "for more tasks: --start 1202\n"

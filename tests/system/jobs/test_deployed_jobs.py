@@ -7,12 +7,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-
-from tests.support.calls import steps_of
 from typing import Any
+
 import pytest
 
 import tiflow
+from tests.support.calls import steps_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow.client.workflows.submission import submit

@@ -128,9 +128,7 @@ def test_secrets_commands_and_jobs_follow_a_job(
 
     assert [result.group for result in first.results(details=True)] == ["main"]
     second = client.job(first.info().follow_up.id)
-    assert [result.strip() for result in second.results()] == [
-        "sent with the first job: Job first has finished"
-    ]
+    assert [result.strip() for result in second.results()] == ["sent with the first job: Job first has finished"]
     eventually(lambda: second.info().follow_up.state == "succeeded")
     assert ([event["job_id"] for _, event in receiver.posts], receiver.logins) == (
         [second.id],

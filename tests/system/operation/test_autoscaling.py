@@ -4,9 +4,9 @@ import signal
 from collections import Counter
 from pathlib import Path
 
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.work import marks
@@ -33,7 +33,9 @@ def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, 
 
     # half of the tasks end at the first gate, one on each executor; each result is too large for the log
     jobs = [
-        start_map(client, "marks:gated_once", [[str(log), str(tmp_path / gate), index] for index in range(MOST)], path=WORK)
+        start_map(
+            client, "marks:gated_once", [[str(log), str(tmp_path / gate), index] for index in range(MOST)], path=WORK
+        )
         for gate in ("first", "second")
     ]
     eventually(lambda: wanted(cluster, follower) == MOST)

@@ -10,10 +10,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, Process, eventually
 from tests.support.dns import serve_names
 from tests.support.network import Network, enter_own_network

@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-
-from tests.support.calls import start_map
 from typing import Any
+
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 
 STEPS = ["submit", "commit", "wait", "place", "start", "run", "finish"]

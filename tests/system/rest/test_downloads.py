@@ -8,10 +8,10 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPResponse
 
 import grpc
-from tests.support.calls import start_map
 import pytest
 
 from bench.web.relay import growth_mb
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.master.archive import backup as backup_file

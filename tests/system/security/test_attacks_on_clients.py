@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.cli.main import main
 from tiflow.rpc import tiflow_pb2 as pb

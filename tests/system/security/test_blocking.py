@@ -5,9 +5,9 @@ import os
 from contextlib import ExitStack
 from tempfile import TemporaryDirectory
 
-from tests.support.calls import start_map
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

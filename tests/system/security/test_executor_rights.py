@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from tests.support.calls import start
 import pytest
 
 import tiflow
+from tests.support.calls import start
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import issue_without_role, named
 from tests.system.security.test_rights import ALLOWED, PATHS, Callers, is_refused
@@ -98,7 +98,12 @@ def test_an_executor_cannot_be_another_one(callers: Callers):
     admin = callers.admin
     job, victim = admin.command(["sleep", "600"]), admin.admin.executors()[0]
     eventually(lambda: admin.job(job.id).tasks()[0].state == "running")
-    own = {"boot_id": "b", "address": victim.address, "slots": 1, "cluster_id": admin.admin.cluster_status().cluster_id}
+    own = {
+        "boot_id": "b",
+        "address": victim.address,
+        "slots": 1,
+        "cluster_id": admin.admin.cluster_status().cluster_id,
+    }
     hellos = [
         pb.Hello(uid=uid, name=name, incarnation=incarnation, gone=gone, **own)
         for uid, name in ((victim.uid, "e1"), (victim.uid, "e9"), ("new", "e1"))

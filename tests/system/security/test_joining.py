@@ -10,11 +10,11 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from tests.support.calls import start
 import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
 import tiflow
+from tests.support.calls import start
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_port
 from tests.support.principals import named
@@ -85,7 +85,10 @@ def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: C
             with pytest.raises((tiflow.errors.PermissionDenied, tiflow.errors.InvalidArgument)):
                 masters.call(api.IssueCertificate(name, host, key))
     tls = Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem")
-    with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.errors.PermissionDenied, match="for fleet-2"):
+    with (
+        MasterChannel(addresses, tls=tls) as masters,
+        pytest.raises(tiflow.errors.PermissionDenied, match="for fleet-2"),
+    ):
         masters.call(api.IssueCertificate("fleet-3", "node", key))
 
 

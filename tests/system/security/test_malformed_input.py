@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any, Self
 
 import grpc
-from tests.support.calls import start_map
 import pytest
 from msgspec import msgpack
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow import Client, Job
 from tiflow.raft.wire import raft_pb2 as raft

@@ -10,15 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from tests.support.calls import spec_of
-from tests.support.calls import steps_of
-from tiflow.client import job as job_module
 import pytest
 from msgspec.structs import fields, replace
 
 import tiflow
+from tests.support.calls import spec_of, steps_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import issue_without_role, named
+from tiflow.client import job as job_module
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.server import FORWARDED, ON_BEHALF

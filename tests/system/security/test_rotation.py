@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from tests.support.calls import start
 import pytest
 
 import tiflow
+from tests.support.calls import start
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.exec.data.layout import public_dir
 from tiflow.rpc import api
@@ -273,7 +273,9 @@ def test_the_key_of_the_secrets_is_rotated_while_jobs_run(tmp_path: Path):
             assert f"master {cluster.addresses[leader]} does not answer" in why
 
             # a rotation that breaks off leaves an unused key
-            with pytest.raises(tiflow.errors.FailedPrecondition, match=f"cannot be stored on {cluster.addresses[leader]}"):
+            with pytest.raises(
+                tiflow.errors.FailedPrecondition, match=f"cannot be stored on {cluster.addresses[leader]}"
+            ):
                 client._masters.call(api.RotateSecretKey())
             workload.check_progress()
             cluster.restart(leader)

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
-from tests.support.calls import start
 import pytest
 from msgspec import msgpack
 
 from tests.support import imports
+from tests.support.calls import start
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port

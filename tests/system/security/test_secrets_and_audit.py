@@ -10,12 +10,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.calls import failures
-from tests.support.calls import start
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import failures, start, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
@@ -192,7 +190,9 @@ def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluste
     cluster.wait_leader()
     cluster.wait_executors(1)
     job = client.command(["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
-    eventually(lambda: any("no running master has its key" in one.held for one in client.job(job.id).info().explanations))
+    eventually(
+        lambda: any("no running master has its key" in one.held for one in client.job(job.id).info().explanations)
+    )
     assert start(client, abs, -1).result() == 1, "the job holds no slots"
 
     shutil.copytree(saved, cluster.data_dir(follower) / "secret-keys")

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import count
 from pathlib import Path
-
-from tests.support.calls import steps_of
 from typing import Any
+
 import pytest
 
 import tiflow
+from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.rest import WAITS, Http
 from tiflow.rpc import api
@@ -62,9 +62,7 @@ def archived(admin: tiflow.Client, *jobs: tiflow.Job[Any]) -> None:
 def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant):
     script = "import os, tiflow; job = tiflow.connect().get(os.environ['TIFLOW_JOB_ID']); print(job.project, job.id)"
     clients = {name: tenant(name) for name in projects}
-    jobs = [
-        one.command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()
-    ]
+    jobs = [one.command([sys.executable, "-c", script], id="order-42", result="stdout") for one in clients.values()]
     archived(admin, *jobs)
 
     for name, client in clients.items():

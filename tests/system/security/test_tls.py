@@ -9,11 +9,11 @@ from pathlib import Path
 from time import time_ns
 
 import grpc
-from tests.support.calls import start_map
 import pytest
 from cryptography import x509
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import named
 from tiflow.errors import PermissionDenied, Unavailable

@@ -3,12 +3,10 @@
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.calls import failures
-from tests.support.calls import spec_of
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import failures, spec_of, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
@@ -42,10 +40,19 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
         assert large.wait(timeout=60).state == "succeeded"
         eventually(lambda: sum(job.state == "failed" for job in viewer.jobs()) == 2 * len(packages))
 
-        seen = [viewer.admin.overview(), list(viewer.admin.cluster_events()), viewer._masters.call(api.GetResultStore())]
+        seen = [
+            viewer.admin.overview(),
+            list(viewer.admin.cluster_events()),
+            viewer._masters.call(api.GetResultStore()),
+        ]
         seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("cluster", "status").stdout]
         for job in viewer.jobs():
-            seen += [viewer.job(job.id).info(), spec_of(viewer.job(job.id)), viewer.job(job.id).info(details=True).errors, viewer.job(job.id).tasks()]
+            seen += [
+                viewer.job(job.id).info(),
+                spec_of(viewer.job(job.id)),
+                viewer.job(job.id).info(details=True).errors,
+                viewer.job(job.id).tasks(),
+            ]
             seen.append(failures(viewer.job(job.id)))
             with suppress(tiflow.NotFound):  # it has no output
                 seen.append(list(viewer.job(job.id).logs()))

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.security.certificates import Authority, create_authority
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec
@@ -88,7 +88,9 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     client.secrets.put("default/card", "4242")
     old.cli("deploy", str(checkout / "shop.py"), check=True)
     client.function("order").options(id="a").start("a", os.urandom(200_000))
-    eventually(lambda: any("signal pay" in one for one in client.job("payment-a").info().waiting), retry=(tiflow.NotFound,))
+    eventually(
+        lambda: any("signal pay" in one for one in client.job("payment-a").info().waiting), retry=(tiflow.NotFound,)
+    )
     items = [os.urandom(100).hex() for _ in range(400)]
     start_map(client, "builtins:len", items, id="items", selectors=["new"])
     start_map(client, "builtins:bytes", [100_000], id="ended").wait(timeout=60)
@@ -192,7 +194,9 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
     for policy in ("rerun", "fail"):
         client.start(JobSpec(policy, (first, second), on_lost_result=policy))
-    eventually(lambda: client.job("rerun").info().groups[0].succeeded and client.job("fail").info().groups[0].succeeded)
+    eventually(
+        lambda: client.job("rerun").info().groups[0].succeeded and client.job("fail").info().groups[0].succeeded
+    )
     start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
         path.unlink()

@@ -11,12 +11,11 @@ from itertools import repeat
 from pathlib import Path
 
 import numpy as np
-from tests.support.calls import start
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
 from tests.support import stores
+from tests.support.calls import start, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.spec.model import Attachment, Command, GroupSpec, JobSpec
 
@@ -218,7 +217,9 @@ def test_long_lists_of_items_are_pages_whose_items_are_still_shown(cluster: Clus
     job = start_map(client, int, items)
     assert stores.log_bytes(cluster) - before < 500_000
     assert list(job.results()) == list(range(50_000))
-    assert [task.item for task in client.job(job.id).tasks(group="main", start=40_000, limit=2)] == items[40_000:40_002]
+    assert [task.item for task in client.job(job.id).tasks(group="main", start=40_000, limit=2)] == items[
+        40_000:40_002
+    ]
 
     items = [letter * 30_000 for letter in "abc"]
     job = client.command(["printf", "%.2s", "{item}"], items=items, result="stdout")

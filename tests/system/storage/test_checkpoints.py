@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from tiflow.client import job as job_module
 import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.mysql import Server
+from tiflow.client import job as job_module
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 
 pytestmark = pytest.mark.mysql

@@ -3,12 +3,11 @@
 import os
 import re
 
-from tests.support.calls import start
-from tests.support.calls import start_map
 import pytest
 
 import tiflow
 from tests.support import stores
+from tests.support.calls import start, start_map
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.metrics import samples
 
@@ -25,7 +24,9 @@ def test_data_attracts_tasks_is_counted_and_is_reported_when_its_holders_are_dow
     client = cluster.client()
     cluster.cli("project", "set", "default", "--data-max", "5MiB", check=True)
     assert client.projects.set("default", weight=2).data_quota_bytes == 5 * MIB
-    with pytest.raises(tiflow.errors.ResourceExhausted, match=r"may keep 5 MiB .* `tiflow project set default --data-max"):
+    with pytest.raises(
+        tiflow.errors.ResourceExhausted, match=r"may keep 5 MiB .* `tiflow project set default --data-max"
+    ):
         client.put(bytes(6 * MIB))
 
     # each value is on two of the executors, and no other one has to fetch it

@@ -4,13 +4,13 @@ import sqlite3
 from contextlib import closing
 
 import pymysql
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import eventually
 from tests.support.rest import Http
+from tiflow.client import job as job_module
 
 FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = archive.PRUNE_INTERVAL_S = 0.1"
 #: the loop that archives jobs has a bug, once a file exists
@@ -59,7 +59,10 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     assert client.job("failed").wait(timeout=30).error
     assert client.job("succeeded").tasks()
     assert job_module.checkpoints(client.job("large")).get("key") == bytes(100_000)
-    for needs_masters in (lambda: list(client.job("succeeded").results(details=True)), lambda: client.job("failed").retry()):
+    for needs_masters in (
+        lambda: list(client.job("succeeded").results(details=True)),
+        lambda: client.job("failed").retry(),
+    ):
         with pytest.raises(tiflow.errors.FailedPrecondition, match="has expired on the masters"):
             needs_masters()
     assert client.command(["true"], id="failed").wait(timeout=30).state == "succeeded"

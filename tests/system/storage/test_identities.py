@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
 
-from tests.support.calls import start_map
 import pytest
 import sqlalchemy as sa
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import payments
 from tests.system.faults.test_database_outage import metadata

@@ -7,12 +7,11 @@ from signal import SIGTERM
 from typing import Any
 from uuid import uuid4
 
-from tests.support.calls import failures
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 import pytest
 
+from tests.support.calls import failures, start_map
 from tests.support.cluster import Cluster, eventually
+from tiflow.client import job as job_module
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.master.archive import backup
@@ -49,7 +48,13 @@ def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
     found = {"pages": pages, "failed": client.jobs(state="failed"), "metrics": metrics}
     found |= {"counts": client.admin.cluster_status().jobs, "schedules": client.schedules.list()}
     for id in (job.id for job in client.jobs() if job.ended):
-        found[id] = client.job(id).info(), client.job(id).cancel(), client.job(id).tasks(), client.job(id).history(), failures(client.job(id))
+        found[id] = (
+            client.job(id).info(),
+            client.job(id).cancel(),
+            client.job(id).tasks(),
+            client.job(id).history(),
+            failures(client.job(id)),
+        )
         found[id] += list(client.job(id).history().events), list(job_module.task_ends(client.job(id)))
     return found
 

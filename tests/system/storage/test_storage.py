@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tests.support.calls import start_map
-from tiflow.client import job as job_module
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
+from tiflow.client import job as job_module
 from tiflow.master.archive import backup as backup_file
 from tiflow.rpc import api
 

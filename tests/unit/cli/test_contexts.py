@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tiflow import Client
-from tiflow.errors import InvalidArgument
 from tiflow.cli.main import main
 from tiflow.cli.servers import dev
 from tiflow.client.contexts import config_path, context_names, edit_config, read_config
+from tiflow.errors import InvalidArgument
 from tiflow.security.files import write_file
 from tiflow.security.tokens import new_token, saved_token_path
 

@@ -14,12 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from tests.support.calls import failures
-from tests.support.calls import start_map
 import pytest
 from msgspec import msgpack
 
 import tiflow
+from tests.support.calls import failures, start_map
 from tiflow.client.client import Client
 from tiflow.errors import (
     AlreadyExists,
@@ -120,7 +119,9 @@ def test_an_invalid_option_is_refused(client: Client, options: Any, kind: type[E
 
 
 def test_a_framework_job_is_submitted(client: Client, master: Any):
-    job = client.start({"type": "counting", "config": {"parts": 2}, "path": ["lib"]}, id="c", selectors=["zone=eu"], max_failures=3)
+    job = client.start(
+        {"type": "counting", "config": {"parts": 2}, "path": ["lib"]}, id="c", selectors=["zone=eu"], max_failures=3
+    )
 
     spec = master.specs["c"]
     assert (job.id, spec.open, spec.client_ttl_ms, spec.max_failures) == ("c", True, 0, 3)
@@ -516,7 +517,9 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
     master.add_row("canceled", 1, 2, outcome="failed", error="boom")
     master.end("canceled", "canceled", canceled=1)
 
-    assert [result.state for result in client.job("commands").results(details=True, ordered=ordered)] == ["succeeded"] * 3
+    assert [result.state for result in client.job("commands").results(details=True, ordered=ordered)] == [
+        "succeeded"
+    ] * 3
     states = {result.index: result.state for result in client.job("canceled").results(ordered=ordered, details=True)}
     assert states == {0: "succeeded", 1: "failed", 2: "canceled"}
 
@@ -559,7 +562,8 @@ def test_large_results_are_fetched_from_their_executor(client: Client, master: A
     master.end("a")
 
     assert [
-        result.value for result in sorted(client.job("a").results(details=True, ordered=ordered), key=lambda result: result.index)
+        result.value
+        for result in sorted(client.job("a").results(details=True, ordered=ordered), key=lambda result: result.index)
     ] == big
 
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.errors import InvalidArgument
 from tiflow import testing
+from tiflow.errors import InvalidArgument
 from tiflow.framework import JobMaster, Worker, WorkerSpec
 
 

@@ -1,4 +1,4 @@
-"""Reads the audit logs of the masters: `client.audit`."""
+"""Reads the audit logs of the masters: `client.admin.audit`."""
 
 import time
 from collections import deque

@@ -1,4 +1,4 @@
-"""The methods of the client that manage masters and executors."""
+"""Management of masters and executors: `client.admin`."""
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,10 +27,12 @@ OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
 TASKS_PER_PAGE = 1_000
 
 
-class ClusterMethods:
-    """A part of `Client`, which sets the attributes."""
+class Admin:
+    """The masters, the executors and the audit log of a cluster: `client.admin`."""
 
-    _masters: MasterChannel
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+        self.audit = Audit(masters)  #: who has done what; see `Audit`
 
     def whoami(self) -> Principal:
         """Return the name, the role and the projects of this client."""
@@ -148,7 +150,7 @@ class ClusterMethods:
     ) -> Iterator[ClusterEvent]:
         """Yield the recent events of jobs, executors, schedules and the leader, the oldest first.
 
-        Any master answers, also without a leader. Each keeps 10,000 events in memory; `events` has the whole history
+        Any master answers, also without a leader. Each keeps 10,000 events in memory; `Job.history` has all events
         of a job.
 
         Args:
@@ -248,11 +250,3 @@ class ClusterMethods:
                 with self._masters.only(master.address, self._masters.timeout_s) as channel:
                     indexes[master.address] = channel.call(api.RaftSnapshot())
         return indexes
-
-
-class Admin(ClusterMethods):
-    """The masters and the executors of a cluster: `client.admin`."""
-
-    def __init__(self, masters: MasterChannel) -> None:
-        self._masters = masters
-        self.audit = Audit(masters)  #: who has done what; see `Audit`

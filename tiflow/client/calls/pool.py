@@ -52,7 +52,7 @@ class PoolExecutor(Executor):
 
     * Functions that are defined in a script or a notebook are sent with their calls. Functions that can be imported
       are sent by name, and executors import them from the same directories as this process.
-    * Large arguments are sent once, however many calls have them. A future or a `Handle` among the arguments is
+    * Large arguments are sent once, however many calls have them. A future or a `Ref` among the arguments is
       replaced by its value. The call starts when the future is done, and fails with its exception.
     * If a function raises an exception, `Future.result` raises it with the remote traceback as its cause. The call is
       not retried. `TaskFailed` means that a call has no outcome: its process crashed in each attempt that `retry`

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from tiflow.client.display import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Kept
-from tiflow.client.shipping.refs import Handle, InputFuture
+from tiflow.client.shipping.refs import InputFuture, Ref
 from tiflow.python import calls
 from tiflow.python.raised import InitializerFailed
 
@@ -112,7 +112,7 @@ class PoolFuture(InputFuture):
 
     def fetch_left(self) -> None:
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
-        if isinstance(left := self._result, Handle) and left is self.outcome:
+        if isinstance(left := self._result, Ref) and left is self.outcome:
             value = left.get()
             with self._condition:
                 if self._result is left:  # else another thread was faster
@@ -176,9 +176,9 @@ class SentGroup:
         self.started = 0  #: index up to which all calls were placed
 
 
-def set_outcome(future: PoolFuture, outcome: bytes | Handle[Any]) -> None:
+def set_outcome(future: PoolFuture, outcome: bytes | Ref[Any]) -> None:
     try:
-        value = outcome if isinstance(outcome, Handle) else calls.decode(outcome)
+        value = outcome if isinstance(outcome, Ref) else calls.decode(outcome)
     except InitializerFailed:
         raise
     except BaseException as error:  # noqa: BLE001  what the call raised, or what its pickle does

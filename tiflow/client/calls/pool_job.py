@@ -27,7 +27,7 @@ from tiflow.client.calls.unread import Unread
 from tiflow.client.display import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
 from tiflow.client.shipping import program
-from tiflow.client.shipping.refs import Attachments, Handle, Packed, Packer, of_outcome
+from tiflow.client.shipping.refs import Attachments, Packed, Packer, Ref, of_outcome
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import (
     NotFound,
@@ -602,7 +602,7 @@ class PoolJob:
             else:
                 self._fetch(Kept.of(row, index, value), future)
 
-    def _resolve(self, future: PoolFuture, outcome: bytes | Handle[Any] | BaseException) -> None:
+    def _resolve(self, future: PoolFuture, outcome: bytes | Ref[Any] | BaseException) -> None:
         if not self._mark_running(future):
             return
         try:
@@ -685,7 +685,7 @@ class PoolJob:
             self._fetch_one(*wanted)
             del wanted  # frees the result before the next one arrives
 
-    def _leave(self, kept: Kept) -> Handle[Any] | None:
+    def _leave(self, kept: Kept) -> Ref[Any] | None:
         """Turn a result into a blob, so that it goes from executor to executor. Return None if that fails."""
         upload, blob = self._packer.upload.another(), Blob(kept.sha256, kept.size_bytes)
         result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt)

@@ -1,4 +1,4 @@
-"""Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
+"""References to values in the cluster, and the packages of calls that have large values, references or futures."""
 
 import asyncio
 import weakref
@@ -24,11 +24,11 @@ BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are f
 _NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
 
 
-class Handle(packing.Reference, Generic[T]):
+class Ref(packing.Reference, Generic[T]):
     """A value that is stored in the cluster, returned by `Client.put`.
 
     Pass it to tasks like the value itself, also inside of lists or objects. Each task gets its own copy of the value.
-    The cluster keeps the value until the handle is deleted or its client is closed, and its jobs no longer need it.
+    The cluster keeps the value until the reference is deleted or its client is closed, and its jobs no longer need it.
     """
 
     def __init__(self, package: Package, upload: Upload) -> None:
@@ -52,13 +52,13 @@ class Handle(packing.Reference, Generic[T]):
         return value
 
     def __repr__(self) -> str:
-        return f"<tiflow.Handle of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
+        return f"<tiflow.Ref of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
 
 
-def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Handle[T]:
+def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
     """Add a value to an upload, which the caller must flush. Raises TiflowError."""
-    if isinstance(value, Handle):
-        raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the handle to tasks")
+    if isinstance(value, Ref):
+        raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the reference to tasks")
     try:
         package = pickler.pack(value, packing.Writer(upload, "the value"))
     except TiflowError:
@@ -66,24 +66,24 @@ def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Handle[T
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
     if package.inputs:
-        raise InvalidArgument("the value contains a handle or a future; pass these to tasks without `put`")
-    handle = Handle[T](package, upload)
+        raise InvalidArgument("the value contains a reference or a future; pass these to tasks without `put`")
+    handle = Ref[T](package, upload)
     handle._short = packing.shorten(package, bytes_max, upload, "the value")
     return handle
 
 
-def of_outcome(outcome: bytes | Blob, upload: Upload) -> Handle[Any]:
+def of_outcome(outcome: bytes | Blob, upload: Upload) -> Ref[Any]:
     """Return a handle for the encoded outcome of a call."""
     if isinstance(outcome, bytes) and len(outcome) > INLINE_BYTES_MAX:
         outcome = upload.add(outcome, name="the result of a call")
-    return Handle(Package([outcome], kind="outcome"), upload)
+    return Ref(Package([outcome], kind="outcome"), upload)
 
 
 class InputFuture(future.Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
     is_input = False  #: whether a call waits for it
-    outcome: bytes | Handle[Any] | None = None  #: if it was an input when it ended, and has succeeded
+    outcome: bytes | Ref[Any] | None = None  #: if it was an input when it ended, and has succeeded
 
 
 class Packed:
@@ -122,27 +122,27 @@ class Packed:
             if isinstance(one, InputFuture):
                 one.is_input = True
             if isinstance(one, Future) and one.done() and not one.cancelled() and Future.exception(one) is None:
-                is_left = isinstance(one, InputFuture) and isinstance(one.outcome, Handle)
+                is_left = isinstance(one, InputFuture) and isinstance(one.outcome, Ref)
                 self.package.inputs[at] = self._handle(one) if is_left else self._put(one.result())
 
-    def _handle(self, source: Handle[Any] | Future[Any]) -> Handle[Any]:
-        if isinstance(source, Handle):
+    def _handle(self, source: Ref[Any] | Future[Any]) -> Ref[Any]:
+        if isinstance(source, Ref):
             return source
         if isinstance(source, _Bridge) and not source.done() and source.loop is asyncio._get_running_loop():
             raise InvalidArgument("waiting for a future of asyncio would block its event loop; await it first")
         if (error := Future.exception(source)) is not None:
             raise error
         outcome = source.outcome if isinstance(source, InputFuture) else None
-        if isinstance(outcome, Handle) and _is_same_place(outcome._upload, self.upload):
+        if isinstance(outcome, Ref) and _is_same_place(outcome._upload, self.upload):
             return outcome
         if isinstance(outcome, bytes):
             return of_outcome(outcome, self.upload)
         return self._put(source.result())
 
-    def _put(self, value: object) -> Handle[Any]:
+    def _put(self, value: object) -> Ref[Any]:
         return put(value, self.upload, INLINE_BYTES_MAX)
 
-    def _checked(self, handle: Handle[Any]) -> Handle[Any]:
+    def _checked(self, handle: Ref[Any]) -> Ref[Any]:
         upload = handle._upload
         if upload is not self.upload:
             if reason := next(filter(None, map(upload.blobs.confirm, upload.leases)), ""):

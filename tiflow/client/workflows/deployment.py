@@ -1,5 +1,6 @@
 """Deploys a workflow as a schedule that has its code, and starts it by the name of that schedule."""
 
+import asyncio
 import inspect
 import sys
 from collections import Counter
@@ -10,8 +11,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.base import ids
-from tiflow.client.client import Client
-from tiflow.client.handle import JobHandle
+from tiflow.client import starting
+from tiflow.client.connection import Connection
+from tiflow.client.job import Job
+from tiflow.client.job_list import find_jobs
 from tiflow.client.shipping import ship
 from tiflow.client.workflows import submission
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
@@ -22,14 +25,14 @@ from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.views.job_filter import STATES
+from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, Deployment, ScheduleInfo
 
 #: a deployment replaces all settings, so one that was removed from the code gets its default again
 _DEFAULTS: dict[str, Any] = {"cron": "", "timezone": "UTC", "overlap": "skip", "missed": "skip"}
 
 
-def deploy(client: Client, job: object, project: str, dry_run: bool) -> Deployment:
+def deploy(client: Connection, job: object, project: str, dry_run: bool) -> Deployment:
     """See `Client.deploy`."""
     if not specs.is_workflow(job):
         raise InvalidArgument(f"workflow = {job!r:.80}: must be a function with the decorator @tiflow.workflow")
@@ -71,21 +74,21 @@ def _check_needs_no_arguments(job: Function, cron: str) -> None:
         ) from None
 
 
-def _find(client: Client, name: str) -> ScheduleInfo | None:
+def _find(client: Connection, name: str) -> ScheduleInfo | None:
     try:
-        return client.schedules.get(name, times=0)
+        return client._masters.call(api.GetSchedule(name=name, times=0))
     except NotFound:
         return None
 
 
-def _older(client: Client, schedule: ScheduleInfo) -> dict[str, int]:
-    active = client.list(
-        limit=sys.maxsize,
-        state=[state for state in STATES if state not in ENDED],
-        project=schedule.project,
-        type="workflow",
-        labels={"function": names.bare(schedule.name)},
+def _older(client: Connection, schedule: ScheduleInfo) -> dict[str, int]:
+    wanted = JobFilter(
+        state=tuple(state for state in STATES if state not in ENDED),
+        project=(schedule.project,),
+        type=("workflow",),
+        label=(f"function={names.bare(schedule.name)}",),
     )
+    active = find_jobs(client._masters, wanted, sys.maxsize, 0)
     versions = (job.labels.get("version", "") for job in active)
     return dict(Counter(version for version in versions if version != schedule.version))
 
@@ -94,7 +97,7 @@ def _older(client: Client, schedule: ScheduleInfo) -> dict[str, int]:
 class DeployedFunction:
     """A deployed workflow, as `Client.function` returns it."""
 
-    _client: Client
+    _client: Connection
     name: str
     _id: str = ""
 
@@ -102,7 +105,7 @@ class DeployedFunction:
         """Return the same function with the id for its job. The deployment sets all other options."""
         return DeployedFunction(self._client, self.name, id)
 
-    def start(self, /, *args: Any, **kwargs: Any) -> JobHandle:
+    def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
         """Start the newest version. The job is not a run of the schedule, which may also be paused.
 
         Raises:
@@ -112,8 +115,12 @@ class DeployedFunction:
         """
         return _start(self._client, self.name, args, kwargs, self._id)
 
+    async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
+        """Like `start`, without blocking the event loop."""
+        return await asyncio.to_thread(self.start, *args, **kwargs)
 
-def _start(client: Client, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], id: str) -> JobHandle:
+
+def _start(client: Connection, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], id: str) -> Job[Any]:
     known = _find(client, name)  # large arguments are stored in its project
     if known is None:
         raise NotFound(f"{name[:140]} is not deployed; run `tiflow deploy FILE`, or see `tiflow schedule list`")
@@ -121,13 +128,8 @@ def _start(client: Client, name: str, args: tuple[Any, ...], kwargs: Mapping[str
         item = submission.arguments_of(args, kwargs, upload)
         upload.flush()
         items = (items_encode([item])[0],)
-        while True:
-            now_ms = client._clock.now_ms()
-            try:
-                with ids.submission_token() as token:
-                    new_id = id or ids.new_id(client._rng, now_ms)
-                    job = client._masters.call(api.StartJob(name, new_id, items, token, now_ms, item.attachments(0)))
-                return JobHandle(client, job.id, job.uid)
-            except AlreadyExists:
-                if id:  # a generated one is rarely taken, see `new_id`
-                    raise
+
+        def request(id: str, token: str, at_ms: int) -> api.StartJob:
+            return api.StartJob(name, id, items, token, at_ms, item.attachments(0))
+
+        return starting.submit(client, id, request)

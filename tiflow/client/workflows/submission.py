@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.client import submission
-from tiflow.client.client import Client
-from tiflow.client.handle import JobHandle
+from tiflow.client import starting, submission
+from tiflow.client.connection import Connection
+from tiflow.client.job import Job
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
@@ -27,12 +27,9 @@ from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
 
-def submit(client: Client, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
-    upload = client._upload_for(job.explicit_options)
-    spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
-    if not client._has_same_python:  # otherwise it would wait forever
-        client._has_same_python = submission.usable_slots(client._masters, spec.groups[0].selectors) > 0
-    return client._ship_and_submit(spec, upload)
+def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Job[Any]:
+    upload = starting.upload_for(client, job.explicit_options)
+    return starting.ship_and_submit(client, spec_of(client, job, arguments_of(args, kwargs, upload), upload), upload)
 
 
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
@@ -45,7 +42,9 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
 
 
-def spec_of(client: Client, job: Function, item: Arguments, upload: Upload, *, is_deployed: bool = False) -> JobSpec:
+def spec_of(
+    client: Connection, job: Function, item: Arguments, upload: Upload, *, is_deployed: bool = False
+) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = specs.with_jobs(
@@ -91,4 +90,4 @@ def _dump_main(*key: object) -> bytes:
 @cache
 def own_upload(project: str) -> Upload:
     """Return an empty upload with the client of a worker process."""
-    return Client()._new_upload(project)
+    return Connection()._new_upload(project)

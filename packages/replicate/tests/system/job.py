@@ -24,7 +24,9 @@ class Job:
         """`config`: keys besides those of `servers.config()`. `options`: those of `run_job`."""
         self.cluster = cluster
         self.servers = servers
-        self.handle = cluster.client().start({"type": "replicate", "config": servers.config() | (config or {})}, **options)
+        self.handle = cluster.client().start(
+            {"type": "replicate", "config": servers.config() | (config or {})}, **options
+        )
 
     def members(self) -> dict[str, MemberInfo]:
         info = self.handle.info()

@@ -2,8 +2,8 @@
 
 import click
 
-from tiflow.errors import InvalidArgument
 from tiflow.cli.plugin import command, echo, load_config, only_on_linux, print_data
+from tiflow.errors import InvalidArgument
 
 
 @command(local=True)

@@ -8,8 +8,6 @@ from typing import TypeVar
 import click
 import msgspec
 
-from tiflow.errors import FailedPrecondition, OutcomeUnknown, Unavailable
-from tiflow.types import JobInfo
 from tiflow import NotFound
 from tiflow.cli.plugin import (
     JOB,
@@ -25,6 +23,8 @@ from tiflow.cli.plugin import (
     span,
     when,
 )
+from tiflow.errors import FailedPrecondition, OutcomeUnknown, Unavailable
+from tiflow.types import JobInfo
 from tiflow_replicate.cli.records import Check, LastError, Skipped, Status, Table, Tables
 
 T = TypeVar("T")
