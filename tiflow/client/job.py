@@ -31,7 +31,7 @@ from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project
 from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
-from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.spec.steps import check_signal_name
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
 from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
@@ -433,10 +433,7 @@ class Job(Generic[R_co]):
             FailedPrecondition: The job is not a workflow, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
-            raise InvalidArgument(
-                f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters"
-            )
+        check_signal_name(name)
         try:
             data = calls.encode(value)
         except Exception as error:  # a user's __reduce__ may raise anything

@@ -28,7 +28,7 @@ class Ref(packing.Reference, Generic[T]):
     """A value that is stored in the cluster, returned by `Client.put`.
 
     Pass it to tasks like the value itself, also inside of lists or objects. Each task gets its own copy of the value.
-    The cluster keeps the value until the reference is deleted or its client is closed, and its jobs no longer need it.
+    The cluster keeps the value until the reference is deleted or its client is closed, and no job needs it.
     """
 
     def __init__(self, package: Package, upload: Upload) -> None:
