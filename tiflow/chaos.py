@@ -97,7 +97,7 @@ class Chaos:
         needed = jobs * (self._workers + 1)
         deadline = time.monotonic() + READY_S
         while True:
-            executors = self._retry_while_unavailable(self._client.executors, READY_S)
+            executors = self._retry_while_unavailable(self._client.admin.executors, READY_S)
             able = [one for one in executors if one.state == "alive" and f"{TYPE_LABEL}fake" in one.labels]
             if (slots := sum(one.slots for one in able)) >= needed:
                 return

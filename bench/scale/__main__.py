@@ -94,7 +94,7 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
         time.sleep(IDLE_S / 2)
         idle = cpu_percent(pid, partial(time.sleep, IDLE_S))
         depths = (0, *(history.FIRST_UID + jobs * tenths // 10 for tenths in (1, 5, 9)))
-        pages = [partial(client.list, state=state, before_uid=uid) for state in STATES for uid in depths]
+        pages = [partial(client.jobs, state=state, before_uid=uid) for state in STATES for uid in depths]
         page_ms = max(median(duration_s(page) for _ in range(5)) for page in pages) * 1_000
         (lags := cluster.directory / f"{leader}.lag").touch()
         counts: list[int] = []

@@ -4,7 +4,6 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, overload
 
-from tiflow.base import ids
 from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import Admin
@@ -18,15 +17,14 @@ from tiflow.client.schedules import Schedules
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
-from tiflow.spec.names import project_in
 from tiflow.spec.options import Options
 from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import Deployment, JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client import starting
-    from tiflow.client.calls.pool import PoolExecutor
-    from tiflow.client.calls.pools import Pools
+    from tiflow.client.calls.executor import Executor
+    from tiflow.client.calls.runner import ClusterRunner
     from tiflow.client.shipping.refs import Ref
     from tiflow.client.workflows.deployment import DeployedFunction
 else:  # most commands do not need it
@@ -56,15 +54,18 @@ class Client(Connection):
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
         self.schedules = Schedules(self)
 
-    def _new_calls(self) -> "Pools":
-        from tiflow.client.calls.pools import Pools
+    def _new_calls(self) -> "ClusterRunner":
+        from tiflow.client.calls.runner import ClusterRunner
 
-        return Pools(self, self._new_pool)
+        return ClusterRunner(self)
 
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
 
-        notebook.show_calls(f"cluster {','.join(self._masters.addresses)}", self._calls)
+        sender = self._calls.sender
+        notebook.show_calls(
+            f"cluster {','.join(self._masters.addresses)}", sender.tally, sender.is_silent, self._calls.is_closed
+        )
 
     def put(self, value: T, *, project: str = "") -> "Ref[T]":
         """Store a value in the cluster, and return a reference that tasks accept in its place.
@@ -119,33 +120,33 @@ class Client(Connection):
         check_type("name", name, str)
         return DeployedFunction(self, name)
 
-    def executor(self, **options: Any) -> "PoolExecutor":
-        """Return a `concurrent.futures.Executor` that runs its calls on the cluster.
+    def executor(
+        self,
+        max_workers: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        **options: Any,
+    ) -> "Executor":
+        """Return a `concurrent.futures.Executor` that runs its calls on the cluster. It ends with this client.
 
         Example::
 
-            with client.executor() as pool:
-                print(list(pool.map(len, ["a", "bb"])))
+            with client.executor() as executor:
+                print(list(executor.map(len, ["a", "bb"])))
 
         Args:
-            options: See `Options`.
+            max_workers: Maximum number of calls that run at the same time; unlimited by default.
+            initializer: Function that each worker process calls before its first call.
+            initargs: Arguments of `initializer`.
+            options: See `Options`. The options of a task win over these.
 
         Raises:
-            InvalidArgument: An option is invalid. The message names the option, its value and the remedy.
-            AlreadyExists: Another job has the same id.
-            FailedPrecondition: No executor runs the same minor version of Python.
+            InvalidArgument: An option is invalid. The errors of the cluster are raised by the futures.
         """
+        from tiflow.client.calls.executor import Executor
+
         refuse_in_workflow()
-        return self._calls.executor(**options)
-
-    def _new_pool(self, **options: Any) -> "PoolExecutor":
-        if options.get("project") is None and (project := project_in(str(options.get("id", "")), self.project)):
-            options["project"] = project
-        from tiflow.client.calls.pool import PoolExecutor
-
-        return PoolExecutor(
-            self._masters, self._executors, self._blobs, ids.new_id(self._rng, self._clock.now_ms()), **options
-        )
+        return Executor(self._calls, max_workers, initializer, initargs, **options)
 
     def job(self, id: str, *, uid: int | None = None) -> Job[Any]:
         """Return the job of the current project that has this id now, or with `PROJECT:ID` a job of any project.

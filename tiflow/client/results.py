@@ -248,7 +248,7 @@ class Collector:
         try:
             return Result(*key, self._decode(data) if data else None, "", attempt, "succeeded")
         except NoJson as error:
-            reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
+            reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.job(ID).results() in Python"
             return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
             reason = describe_with_notes(error)

@@ -128,14 +128,14 @@ def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
 
     Example::
 
-        job = client.submit(tiflow.load_job("wordcount.toml"))
+        job = client.start(tiflow.load_job("wordcount.toml"))
 
     Args:
         path: Path of the job file.
         id: Job id; overrides the one in the file. If neither is given, the client generates one.
 
     Returns:
-        The description of the job. `Client.submit` checks its values.
+        The description of the job. `Client.start` checks its values.
 
     Raises:
         InvalidArgument: The file is not a valid job file. The message names the file, the key, its value and the

@@ -67,7 +67,10 @@ class Workload:
                     time.sleep(0.3)
 
         with ThreadPoolExecutor(2) as threads:
-            self._parts = [threads.submit(self._client.run, long_task), threads.submit(self._stream)]
+            self._parts = [
+                threads.submit(lambda: start(self._client, long_task).result()),
+                threads.submit(self._stream),
+            ]
             try:
                 self.check_progress()
                 yield self

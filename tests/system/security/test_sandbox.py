@@ -21,8 +21,7 @@ import grpc.aio
 import pytest
 from msgspec import msgpack
 
-from tests.support import imports
-from tests.support.calls import start
+from tests.support import calls, imports
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.forked import Forked
 from tests.support.ports import free_port
@@ -319,7 +318,7 @@ def test_tasks_cannot_read_the_files_of_other_processes_of_their_user(top: Path)
 
             assert pool.submit(readable, paths).result() == [control]
             assert pool.submit(os.getpid).result() == pid
-        assert start(client, readable, paths, selectors=["late=yes"]).result() == [control]
+        assert calls.start(client, readable, paths, selectors=["late=yes"]).result() == [control]
         assert "data_dir_is_temporary" not in cluster.log("m1")
         config_path().unlink()
 
@@ -353,7 +352,7 @@ async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start:
 
 
 def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
-    code = "import tiflow; print(*(one.value for one in tiflow.connect().run_python('builtins:abs', [-3]).results()))"
+    code = "import tiflow; print(tiflow.task('builtins:abs').start(-3).result())"
     patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
     config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
     with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:

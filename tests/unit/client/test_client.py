@@ -168,7 +168,7 @@ def test_a_value_that_equals_its_default_is_not_sent():
 
     data = b"".join(
         api.encode_request(request)
-        for request in (api.AddGroup(uid=1, number=1, group=group), api.SubmitJob(spec, "t", 1))
+        for request in (api.AddGroups(uid=1, number=1, groups=(group,)), api.SubmitJob(spec, "t", 1))
     )
 
     assert not any(name in data for name in (b"grace_ms", b"limits", b"project"))
@@ -426,9 +426,9 @@ def test_failures_are_listed_without_other_results(client: Client, master: Any):
     master.change("a", result_rows=2)
     master.end("a", "failed")
 
-    failures = failures(client.job("a"))
+    failed = failures(client.job("a"))
 
-    assert [(failure.index, failure.error, failure.ok) for failure in failures] == [
+    assert [(failure.index, failure.error, failure.ok) for failure in failed] == [
         (10, "boom", False),
         (11, "boom", False),
         (12, "boom", False),

@@ -1,4 +1,4 @@
-"""References to values in the cluster, and the packages of calls that have large values, references or futures."""
+"""Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
 
 import asyncio
 import weakref
@@ -28,7 +28,7 @@ class Ref(packing.Reference, Generic[T]):
     """A value that is stored in the cluster, returned by `Client.put`.
 
     Pass it to tasks like the value itself, also inside of lists or objects. Each task gets its own copy of the value.
-    The cluster keeps the value until the reference is deleted or its client is closed, and no job needs it.
+    The cluster keeps the value until the handle is deleted or its client is closed, and its jobs no longer need it.
     """
 
     def __init__(self, package: Package, upload: Upload) -> None:
@@ -51,6 +51,10 @@ class Ref(packing.Reference, Generic[T]):
         value: T = calls.unpack(self._package, partial(self._upload.blobs.read, self._upload.project))
         return value
 
+    def read_outcome(self) -> bytes:
+        """Fetch the encoded outcome of a call, for which `of_outcome` has made this object."""
+        return packing.content(self._package, partial(self._upload.blobs.read, self._upload.project))
+
     def __repr__(self) -> str:
         return f"<tiflow.Ref of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
 
@@ -58,7 +62,7 @@ class Ref(packing.Reference, Generic[T]):
 def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
     """Add a value to an upload, which the caller must flush. Raises TiflowError."""
     if isinstance(value, Ref):
-        raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the reference to tasks")
+        raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the handle to tasks")
     try:
         package = pickler.pack(value, packing.Writer(upload, "the value"))
     except TiflowError:
@@ -66,7 +70,7 @@ def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
     if package.inputs:
-        raise InvalidArgument("the value contains a reference or a future; pass these to tasks without `put`")
+        raise InvalidArgument("the value contains a handle or a future; pass these to tasks without `put`")
     handle = Ref[T](package, upload)
     handle._short = packing.shorten(package, bytes_max, upload, "the value")
     return handle
@@ -74,7 +78,7 @@ def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Ref[T]:
 
 def of_outcome(outcome: bytes | Blob, upload: Upload) -> Ref[Any]:
     """Return a handle for the encoded outcome of a call."""
-    if isinstance(outcome, bytes) and len(outcome) > INLINE_BYTES_MAX:
+    if not isinstance(outcome, Blob) and len(outcome) > INLINE_BYTES_MAX:
         outcome = upload.add(outcome, name="the result of a call")
     return Ref(Package([outcome], kind="outcome"), upload)
 
@@ -83,7 +87,7 @@ class InputFuture(future.Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
     is_input = False  #: whether a call waits for it
-    outcome: bytes | Ref[Any] | None = None  #: if it was an input when it ended, and has succeeded
+    outcome: bytes | Ref[Any] | None = None  #: what the call has returned, unless that value cannot change
 
 
 class Packed:
@@ -116,14 +120,13 @@ class Packed:
         return data, blobs
 
     def take_results(self) -> None:
-        """Replace the futures that have succeeded, because their values may change later."""
+        """Replace the futures of other libraries that have succeeded, because their values may change later."""
         self.package.inputs[:] = map(_bridged, self.package.inputs)
         for at, one in enumerate(self.package.inputs):
             if isinstance(one, InputFuture):
                 one.is_input = True
-            if isinstance(one, Future) and one.done() and not one.cancelled() and Future.exception(one) is None:
-                is_left = isinstance(one, InputFuture) and isinstance(one.outcome, Ref)
-                self.package.inputs[at] = self._handle(one) if is_left else self._put(one.result())
+            elif isinstance(one, Future) and one.done() and not one.cancelled() and one.exception() is None:
+                self.package.inputs[at] = self._put(one.result())
 
     def _handle(self, source: Ref[Any] | Future[Any]) -> Ref[Any]:
         if isinstance(source, Ref):
@@ -135,7 +138,9 @@ class Packed:
         outcome = source.outcome if isinstance(source, InputFuture) else None
         if isinstance(outcome, Ref) and _is_same_place(outcome._upload, self.upload):
             return outcome
-        if isinstance(outcome, bytes):
+        if isinstance(outcome, Ref):
+            outcome = outcome.read_outcome()
+        if isinstance(outcome, bytes | bytearray):
             return of_outcome(outcome, self.upload)
         return self._put(source.result())
 
@@ -177,6 +182,8 @@ class _Bridge(Future[Any]):
 
 
 def _bridged(source: Any) -> Any:
+    if isinstance(source, future.HasFuture):
+        return source.as_future()
     return _Bridge(source) if asyncio.isfuture(source) else source
 
 
@@ -224,9 +231,7 @@ class Attachments:
         data, blobs = (pickled, []) if isinstance(pickled, bytes) else pickled.encode()
         self.add(blobs, index)
         if len(self) > BLOBS_MAX:
-            raise InvalidArgument(
-                f"a job may have at most {BLOBS_MAX} large values; use a pool (`Client.executor`), or several jobs"
-            )
+            raise InvalidArgument(f"a job may have at most {BLOBS_MAX} large values; use `map`, or several jobs")
         return data
 
     def result(self) -> tuple[Attachment, ...]:

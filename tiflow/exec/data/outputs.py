@@ -79,7 +79,7 @@ def collect(
             f"not kept: {_named(beyond)}: at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB are kept per task"
         )
     if left:
-        remedy = "return their content, or use `run_python` with `outputs`" if is_pool else "`outputs` keeps files"
+        remedy = "return their content, or use `start` with `outputs`" if is_pool else "`outputs` keeps files"
         lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); {remedy}")
     return [f"tiflow: {line}" for line in lines]
 
