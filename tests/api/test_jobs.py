@@ -149,7 +149,7 @@ def test_a_task_that_fails_is_retried_and_its_last_error_is_reported(cluster: Cl
     never = start_map(client, "marks:fail", ["x"], path=WORK, retries=2, backoff=0.01)
 
     assert list(again.results()) == [2]
-    with pytest.raises(TaskFailed, match=f"task 0 of group main of job {never.id}: ValueError: no luck with x"):
+    with pytest.raises(ValueError, match="no luck with x"):
         next(never.results())
     result = next(never.results(details=True))
     assert (result.attempt, result.state) == (3, "failed")

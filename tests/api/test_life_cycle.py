@@ -92,4 +92,4 @@ def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
     assert "failed" in shown
     assert "timed out after 1500 ms (deadline)" in shown
     queued = cluster.client().command(["true"], id="queued", expires=60)
-    assert queued.wait(timeout_s=60).state == "succeeded"
+    assert queued.wait(timeout=60).state == "succeeded"

@@ -795,7 +795,7 @@ def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client
     monkeypatch.setitem(main, "DICE", {"a": [dice]})
 
     for function in (eval("lambda _: bool(DICE)", main), lambda _: bool(dice), dice.randrange):
-        for run in (pool.map, client.map):
+        for run in (pool.map, lambda *arguments: start_map(client, *arguments).results()):
             with pytest.warns(RuntimeWarning, match="random.Random inside the function .* same random numbers"):
                 list(run(function, [1]))
 
@@ -845,7 +845,7 @@ def test_relative_imports_of_a_script_refer_to_its_package(cluster: Cluster, tmp
         "def word():\n"
         "    from .errors import WORD\n"
         "    return WORD\n"
-        "print(tiflow.connect().run(word))\n"
+        "print(tiflow.task(word).start().result())\n"
     )
 
     assert run_python(cluster, "-m", "app.main", cwd=tmp_path) == "own\n"

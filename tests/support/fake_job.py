@@ -38,7 +38,7 @@ class FakeJob:
         try:
             if error is None:
                 self.handle.cancel()
-                self.handle.wait(timeout_s=30 * SLOWDOWN)
+                self.handle.wait(timeout=30 * SLOWDOWN)
                 self.handle.delete()
         finally:
             self._server.__exit__(kind, error, trace)

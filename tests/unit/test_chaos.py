@@ -20,6 +20,7 @@ class Cluster:
 
     def __init__(self, source: Source) -> None:
         self.source = source
+        self.admin = self
         self.jobs: dict[str, dict[str, Any]] = {}
         self.failing_calls = 0  #: number of calls that fail before the next one succeeds
         self.unavailable = False
@@ -27,10 +28,17 @@ class Cluster:
         self.change_results: Callable[[dict[tuple[str, int], Any]], Any] = lambda results: None
         self.state = "succeeded"  #: state of jobs that have reached their targets
 
-    def run_job(self, type: str, config: dict[str, Any], *, id: str) -> None:
+    def start(self, spec: dict[str, Any], *, id: str) -> None:
         self._respond()
-        assert type == "fake"
-        self.jobs[id] = config
+        assert spec["type"] == "fake"
+        self.jobs[id] = spec["config"]
+
+    def job(self, id: str) -> Any:
+        return SimpleNamespace(
+            info=lambda: self.get(id),
+            results=lambda details, rerun_lost: self.results(id, rerun_lost=rerun_lost),
+            delete=lambda: self.delete(id),
+        )
 
     def get(self, id: str) -> Any:
         self._respond()
@@ -47,7 +55,8 @@ class Cluster:
             )
         done = all(one["count"] >= self.jobs[id]["target-count"] for one in self._statuses(id))
         state = self.state if done else "running"
-        return SimpleNamespace(id=id, state=state, ended=done, error="", members=members)
+        reasons = [SimpleNamespace(summary="why it waits")]
+        return SimpleNamespace(id=id, state=state, ended=done, error="", members=members, explanations=reasons)
 
     def results(self, id: str, *, rerun_lost: bool) -> Any:
         self._respond()
@@ -66,9 +75,6 @@ class Cluster:
     def delete(self, id: str) -> None:
         self._respond()
         del self.jobs[id]
-
-    def explain(self, id: str) -> list[Any]:
-        return [SimpleNamespace(summary="why it waits")]
 
     def executors(self) -> list[Any]:
         self._respond()

@@ -6,7 +6,7 @@ A plug-in registers a command, or a group of commands, with an entry point in th
     @click.argument("job_id", type=JOB)
     def primes(job_id):
         '''Show how many primes a job has found.'''
-        status = connect().get(job_id).members[0].status
+        status = connect().job(job_id).info().members[0].status
         if not print_data(status, [job_id]):
             print_fields([("found", status["found"])])
 

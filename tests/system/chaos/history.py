@@ -60,9 +60,9 @@ class Histories:
                 submitted = key
                 self._do(key, ("submit", name), lambda key=key: _submit(client, key, name))  # type: ignore[misc]
             elif rng.random() < 0.15:
-                self._do(key, ("pause",), lambda key=key: _change(client.pause, key))  # type: ignore[misc]
+                self._do(key, ("pause",), lambda key=key: _change(client, "pause", key))  # type: ignore[misc]
             elif rng.random() < 0.05:
-                self._do(key, ("cancel",), lambda key=key: _change(client.cancel, key))  # type: ignore[misc]
+                self._do(key, ("cancel",), lambda key=key: _change(client, "cancel", key))  # type: ignore[misc]
             else:
                 self._do(key, ("read",), lambda key=key: _read(client, key))  # type: ignore[misc]
 
@@ -107,9 +107,9 @@ def _submit(client: tiflow.Client, key: str, name: str) -> str:
     return "done"
 
 
-def _change(change: Callable[[str], Any], key: str) -> str:
+def _change(client: tiflow.Client, method: str, key: str) -> str:
     try:
-        change(key)
+        getattr(client.job(key), method)()
     except NotFound:
         return MISSING
     return "done"

@@ -82,10 +82,10 @@ def test_a_uid_protects_a_newer_job_with_the_same_id(cluster: Cluster):
     client.job(id).delete()
     new = submit(client, id).cancel()
 
-    changes: list[Callable[..., Any]] = [client.cancel, client.pause, client.resume, client.retry, client.delete]
-    for change in changes:
+    job = client.job(id, uid=old.uid)
+    for change in (job.cancel, job.pause, job.resume, job.retry, job.delete):
         with pytest.raises(tiflow.NotFound, match="a newer job has the same id"):
-            change(id, uid=old.uid)
+            change()
     client.job(id, uid=new.uid).delete()
 
 

@@ -237,7 +237,7 @@ def call_from_the_host_without_the_first_master(cluster: Cluster) -> None:
 
     until("`raft status` shows a leader", lambda: roles() == ["follower", "leader", "unreachable"])
     environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": str(CONFIG_HOME)}
-    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.connect().executors()", env=environment)
+    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.connect().admin.executors()", env=environment)
     cluster.docker("start", cluster.container(first))
     until("the master is healthy", lambda: cluster.health(first) == "healthy")
 

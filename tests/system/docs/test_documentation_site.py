@@ -31,4 +31,4 @@ def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts
     files = [path for suffix in ("html", "css") for path in tmp_path.rglob(f"*.{suffix}")]
     assert len(files) > 20
     assert [path.name for path in files if loaded.search(path.read_text())] == []
-    assert "run_python" in (tmp_path / "searchindex.js").read_text()
+    assert "start_map" in (tmp_path / "searchindex.js").read_text()

@@ -294,7 +294,7 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
         assert "add its package to env = [numpy==0.1]; if it is your own code, open a new pool" in error.__notes__[0]
         assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
-    with pytest.raises(tiflow.TaskFailed, match=r'in `env`; if it is your own code, send it with working_dir="."'):
+    with pytest.raises(ModuleNotFoundError, match=r'in `env`; if it is your own code, send it with working_dir="."'):
         start(client, __import__, "later", retries=0).result()
     with pytest.raises(TypeError, match="a pool keeps no files"):
         client.executor(outputs=["*"])

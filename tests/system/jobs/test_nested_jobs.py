@@ -40,6 +40,6 @@ def test_calls_that_are_queued_behind_a_waiting_call_run_elsewhere(cluster: Clus
 def test_commands_can_wait_for_jobs_like_calls(cluster: Cluster):
     script = "import os, tiflow; print(tiflow.connect(os.environ['TIFLOW_MASTER_ADDRS']).command(['true']).wait(%s))"
     client = cluster.client()
-    for how in ("", "timeout_s=60"):
+    for how in ("", "timeout=60"):
         job = client.command([sys.executable, "-c", script % how], count=2)
         assert job.wait(timeout=LONG_S).succeeded == 2

@@ -38,7 +38,7 @@ def format_of(cluster: Cluster, name: str) -> int:
 def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tmp_path: Path):
     one = new_cluster(masters=1, executors=1)
     ended = start_map(one.client(), "operator:neg", KEPT, id="ended")
-    assert ended.wait(timeout_s=20).state == "succeeded"
+    assert ended.wait(timeout=20).state == "succeeded"
     waiting = one.client().command(["sleep", "600"], count=3, id="waiting")
     one.client().job("waiting").pause()
     before = one.client().job("waiting").info()

@@ -115,10 +115,11 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     assert [job_module.checkpoints(client.job("bad")).get(key) for key in ("kept", "deleted")] == [b"value", None]
 
     for id in ("good", "bad", "repeated"):
-        client.job(id).delete()
-        for call in (client.get, client.delete, client.retry):
+        job = client.job(id)
+        job.delete()
+        for call in (lambda id=id: client.job(id), job.info, job.delete, job.retry):
             with pytest.raises(NotFound):
-                call(id)
+                call()
     assert client._masters.call(submission).uid == repeated.uid
     assert client.admin.cluster_status().jobs == {"waiting": 1, "succeeded": 2}
     assert client.command(["true"], id="bad").wait(timeout=20).uid > bad.uid

@@ -66,7 +66,7 @@ def test_without_a_majority_nothing_is_replaced_and_scheduling_pauses(new_cluste
     eventually(lambda: all(master.differs for master in client.admin.raft_status()), within_s=30)
     status = cluster.cli("raft", "status")
     assert (status.returncode, "differ since revision" in status.stderr) == (1, True)
-    with pytest.raises(OutcomeUnknown):
+    with pytest.raises(TimeoutError):
         client.command(["true"], id="paused").wait(timeout=3)
     assert client.job("paused").info().state == "waiting"
     assert "state_replaced" not in "".join(cluster.log(name) for name in cluster.masters)

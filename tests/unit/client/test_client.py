@@ -415,24 +415,8 @@ def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after:
 def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client: Client, master: Any):
     master.add_job("a", 3)
 
-    with pytest.raises(OutcomeUnknown, match=r"job a is still running after 0\.2 s \(0 of 3 tasks have ended\)"):
+    with pytest.raises(TimeoutError, match=r"job a is still running after 0\.2 s \(0 of 3 tasks have ended\)"):
         client.job("a").wait(timeout=0.2)
-
-
-def test_failures_are_listed_without_other_results(client: Client, master: Any):
-    master.add_job("a", 30)
-    master.add_row("a", 0, 10, values(*range(10)))
-    master.add_row("a", 10, 30, outcome="failed", error="boom")
-    master.change("a", result_rows=2)
-    master.end("a", "failed")
-
-    failed = failures(client.job("a"))
-
-    assert [(failure.index, failure.error, failure.ok) for failure in failed] == [
-        (10, "boom", False),
-        (11, "boom", False),
-        (12, "boom", False),
-    ]
 
 
 # ---- results

@@ -21,7 +21,7 @@ class Job:
     def __init__(
         self, cluster: Cluster, servers: Servers, config: dict[str, Any] | None = None, **options: Any
     ) -> None:
-        """`config`: keys besides those of `servers.config()`. `options`: those of `run_job`."""
+        """`config`: keys besides those of `servers.config()`. `options`: those of `Client.start`."""
         self.cluster = cluster
         self.servers = servers
         self.handle = cluster.client().start(
@@ -72,7 +72,7 @@ class Job:
 
     def cancel(self) -> None:
         self.handle.cancel()
-        self.handle.wait(timeout_s=60)
+        self.handle.wait(timeout=60)
 
     def describe(self) -> str:
         """Return the state of each member, for the report of a failure."""
