@@ -12,7 +12,7 @@ from tests.support.calls import spec_of, start_map
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
 from tiflow.client import job as job_module
-from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, TaskFailed
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 
 WORK = [str(REPOSITORY / "tests/support/work")]
 

@@ -1,5 +1,6 @@
 """Starts jobs with a particular client, whereas `Task.start` uses the current one."""
 
+import os
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -20,7 +21,7 @@ def start_map(
 ) -> Job[list[Any]]:
     """`path` has the directories from which the executors import, as in a job file."""
     if path is not None:
-        path = [str(entry) for entry in (path if isinstance(path, list | tuple) else [path])]
+        path = [os.path.abspath(entry) for entry in (path if isinstance(path, list | tuple) else [path])]
     return starting.start_map(client, function, iterables, {}, options, path)
 
 

@@ -134,7 +134,11 @@ def _spec_of(given: object) -> JobSpec:
     if isinstance(given, str | os.PathLike):
         return job_file.load_job(given)
     if isinstance(given, Mapping):
-        return job_file.parse_job(plain(given), "spec", Path.cwd())
+        tree = plain(given)
+        config = tree.get("config", {})
+        if not isinstance(config, dict) or not all(isinstance(key, str) for key in config):
+            raise InvalidArgument("config: must be a table whose keys are strings")
+        return job_file.parse_job(tree, "spec", Path.cwd())
     raise InvalidArgument(
         f"spec = {given!r:.80}: must be the path of a job file, a dict with its keys, or what tiflow.load_job "
         "returns; for a function, write tiflow.task(function).start(...)"

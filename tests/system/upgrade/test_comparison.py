@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.system.upgrade.releases import lead
-from tiflow.errors import NotFound, OutcomeUnknown
+from tiflow.errors import NotFound
 from tiflow.master.replica.comparison import Difference, compare
 
 OFTEN = "import tiflow.master.leader.scheduling_loop as loop; loop.MARK_EVERY_S = 0.5\n"

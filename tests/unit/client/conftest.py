@@ -141,6 +141,10 @@ class FakeMaster:
         self.enter(request, context)
         return self._job(request.id, context)
 
+    def wait_jobs(self, request: api.WaitJobs, context: Any) -> list[JobInfo]:
+        self.enter(request, context)
+        return [job for job in self.jobs.values() if job.uid in request.uids and job.ended]
+
     def list_jobs(self, request: api.ListJobs, context: Any) -> JobPage:
         self.enter(request, context)
         jobs = [job for job in self.jobs.values() if not request.filter.state or job.state in request.filter.state]

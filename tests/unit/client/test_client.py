@@ -18,7 +18,7 @@ import pytest
 from msgspec import msgpack
 
 import tiflow
-from tests.support.calls import failures, start_map
+from tests.support.calls import start_map
 from tiflow.client.client import Client
 from tiflow.errors import (
     AlreadyExists,
@@ -441,9 +441,9 @@ def test_a_failed_task_raises_after_the_results_before_it(client: Client, master
     master.add_row("a", 0, 1, values(5))
     master.add_row("a", 1, 2, outcome="failed", error="boom")
     master.end("a", "failed")
-    results = client.job("a").results(details=True)
+    results = client.job("a").results()
 
-    assert next(results).value == 5
+    assert next(results) == 5
     with pytest.raises(tiflow.TaskFailed, match=r"task 1 of group main of job a: boom \(its log: `tiflow job logs"):
         next(results)
 
@@ -627,13 +627,13 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
 
     master.on_rerun = rerun
 
-    def read(source: Any, *id: str, **options: bool) -> list[Any]:
-        results = source.results(*id, ordered=ordered, outcomes=True, **options)
+    def read(**options: bool) -> list[Any]:
+        results = client.job("a").results(ordered=ordered, details=True, **options)
         return [(one.value, one.attempt) for one in sorted(results, key=lambda one: one.index)]
 
-    assert read(client, "a") == read(client.job("a")) == [(None, 1), ("small", 1)], "the job has ended"
+    assert read() == [(None, 1), ("small", 1)], "the job has ended"
     assert "RerunLost" not in master.calls
-    assert read(client, "a", rerun_lost=True) == read(client, "a") == [("again", 2), ("small", 1)]
+    assert read(rerun_lost=True) == read() == [("again", 2), ("small", 1)]
     assert master.calls.count("RerunLost") == 1
 
 
