@@ -10,7 +10,7 @@ PAGE = 1_000
 
 
 class Checkpoints:
-    """The key-value pairs of a job, stored by the masters. See `Client.checkpoints`.
+    """The key-value pairs of a job, stored by the masters.
 
     The first call of a later attempt fences all earlier ones, whose calls then raise FailedPrecondition. If the
     storage is unavailable, calls wait for up to the client's `timeout_s`. Then they raise Unavailable or

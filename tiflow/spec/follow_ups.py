@@ -42,6 +42,6 @@ def changed(spec: JobSpec, change: Callable[[JobSpec], JobSpec], depth: int = 0)
 
 def check_nesting(key: str, follow_up: object, depth: int) -> None:
     if not isinstance(follow_up, JobSpec):
-        raise InvalidField(key, "must be a job; for a URL or a command, pass it as an option of `Client.submit`")
+        raise InvalidField(key, "must be a job; for a URL or a command, pass it as an option of `Client.start`")
     if depth > DEPTH_MAX:
         raise InvalidField(key, TOO_DEEP)

@@ -49,7 +49,7 @@ class JobStatus(Struct, frozen=True):
 
     @classmethod
     def of(cls, job: JobInfo) -> "JobStatus":
-        """Return the status of a job from `Client.get`. It is empty unless the job master runs: it would be stale."""
+        """Return the status of a job from `Job.info`. It is empty unless the job master runs: it would be stale."""
         return cls.parse(job.members[0].status) if job.members and job.members[0].state == "running" else cls()
 
 
