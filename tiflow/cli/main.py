@@ -17,7 +17,7 @@ import click
 
 from tiflow import __version__
 from tiflow.base.entry_points import find_entry_points
-from tiflow.cli.common.command import CommandGroup, LazyGroup
+from tiflow.cli.common.command import Command, LazyGroup
 from tiflow.cli.common.output import BROKEN_PIPE, echo, print_error
 from tiflow.errors import FailedPrecondition, TiflowError
 
@@ -27,31 +27,46 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 COMMANDS = {
-    "dev": ("tiflow.cli.servers.dev:dev", "Run a cluster on this machine."),
-    "status": ("tiflow.cli.admin.status:status", "Show what is wrong, and the state of the cluster."),
-    "events": ("tiflow.cli.admin.events:events", "Show what has happened in the cluster."),
-    "ui": ("tiflow.cli.admin.ui:ui", "Open the dashboard in a browser."),
-    "job": ("tiflow.cli.job:job", "Submit, watch and manage jobs."),
-    "deploy": ("tiflow.cli.schedules.deploy:deploy", "Deploy the durable jobs of a Python file."),
-    "schedule": ("tiflow.cli.schedules.schedule:schedule", "Run jobs on a cron schedule."),
-    "project": ("tiflow.cli.access.project:project", "Manage projects: quotas and shares of the slots."),
-    "executor": ("tiflow.cli.servers.executor:executor", "Run an executor; inspect and drain executors."),
-    "master": ("tiflow.cli.servers.master:master", "Run a master."),
-    "cluster": ("tiflow.cli.admin.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
-    "raft": ("tiflow.cli.admin.raft:raft", "Inspect and manage the Raft group of the masters."),
-    "doctor": ("tiflow.cli.admin.doctor:doctor", "Check the cluster and its machines; write a bug report."),
-    "metadata": ("tiflow.cli.admin.metadata:metadata", "Inspect and migrate the metadata database."),
-    "config": ("tiflow.cli.access.config:config", "Save clusters as contexts, and switch between them."),
-    "token": ("tiflow.cli.access.token:token", "Create, list and revoke tokens."),
-    "whoami": ("tiflow.cli.access.token:whoami", "Show your name, role and projects."),
-    "secret": ("tiflow.cli.access.secret:secret", "Store the secrets of jobs."),
-    "audit": ("tiflow.cli.access.audit:audit", "Show who has done what."),
-    "cert": ("tiflow.cli.access.cert:cert", "Create and revoke TLS certificates."),
-    "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
-    "version": ("tiflow.cli.completion:version", "Print the version."),
+    "Run work": {
+        "job": ("job:job", "Run, inspect and manage jobs."),
+        "deploy": ("schedules.deploy:deploy", "Deploy workflows, or a job file with a schedule."),
+        "schedule": ("schedules.schedule:schedule", "Inspect, pause and trigger schedules."),
+    },
+    "Watch the cluster": {
+        "status": ("admin.status:status", "Show the state of the cluster, and what needs attention."),
+        "events": ("admin.events:events", "Show recent events."),
+        "ui": ("admin.ui:ui", "Open the dashboard in a browser."),
+        "doctor": ("admin.doctor:doctor", "Check the cluster and its machines; write a bug report."),
+    },
+    "Run a cluster": {
+        "dev": ("servers.dev:dev", "Run a cluster on this machine."),
+        "master": ("servers.master:master", "Run a master."),
+        "executor": ("servers.executor:executor", "Run an executor; inspect and drain executors."),
+        "cluster": ("admin.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
+        "raft": ("admin.raft:raft", "Inspect and manage the Raft group of the masters."),
+        "metadata": ("admin.metadata:metadata", "Migrate the metadata database."),
+    },
+    "Manage access": {
+        "config": ("access.config:config", "Save clusters as contexts, and switch between them."),
+        "whoami": ("access.token:whoami", "Show your name, role and projects."),
+        "project": ("access.project:project", "Manage projects and their quotas."),
+        "token": ("access.token:token", "Create, list and revoke tokens."),
+        "secret": ("access.secret:secret", "Store the secrets of jobs."),
+        "cert": ("access.cert:cert", "Create, rotate and revoke TLS certificates."),
+        "audit": ("access.audit:audit", "Show and verify the audit log."),
+    },
 }
 PLUGIN_GROUP = "tiflow.commands"
 INTERRUPTED, BUG = 130, 70
+EXIT_CODES = """\b
+Exit codes:
+  0  success                      6   limit reached
+  1  job failed, or no quorum     7   no master available; retry
+  2  invalid input                8   timed out, or outcome unknown; safe to retry
+  3  not found                    9   permission denied
+  4  already exists               10  not authenticated
+  5  not possible in this state   70  bug in tiflow
+"""
 
 
 @contextmanager
@@ -66,7 +81,7 @@ def _exit_on_broken_pipe() -> Iterator[None]:
 def _plugins() -> dict[str, "EntryPoint"]:
     """Return the commands of installed packages. They cannot replace a built-in command."""
     found = find_entry_points(PLUGIN_GROUP)
-    return {name: found[name] for name in sorted(found) if name not in COMMANDS}
+    return {name: found[name] for name in sorted(found) if name not in cli.paths}
 
 
 def _load_plugin(point: "EntryPoint") -> click.Command:
@@ -81,25 +96,33 @@ def _load_plugin(point: "EntryPoint") -> click.Command:
     return command
 
 
-def _summaries() -> dict[str, str]:
-    """Return one line of help for each command. For a plug-in, this is the description of its package."""
-    summaries = {name: summary for name, (_, summary) in COMMANDS.items()}
-    for name, point in _plugins().items():
-        summaries[name] = ""
-        with suppress(OSError, TypeError, ValueError):  # the metadata is damaged
-            if point.dist is not None:
-                summaries[name] = " ".join(point.dist.metadata.get_all("Summary", []))
-    return summaries
+def _plugin_summary(point: "EntryPoint") -> str:
+    """Return the description of the package, so that the help need not import the plug-in."""
+    with suppress(OSError, TypeError, ValueError):  # the metadata is damaged
+        if point.dist is not None:
+            return " ".join(point.dist.metadata.get_all("Summary", []))
+    return ""
 
 
-class Root(LazyGroup, CommandGroup):
-    """Lists its commands without importing them."""
+def _print_completion(ctx: click.Context, option: click.Parameter, shell: str | None) -> None:
+    if shell is None or ctx.resilient_parsing:
+        return
+    from click.shell_completion import get_completion_class
+
+    kind = get_completion_class(shell)
+    assert kind is not None, f"click knows {shell}"
+    echo(kind(ctx.command, {}, "tiflow", "_TIFLOW_COMPLETE").source(), indent=0)
+    ctx.exit()
+
+
+class Root(LazyGroup, Command):
+    """The command `tiflow`. It accepts the common options for its commands, and adds the commands of plug-ins."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*COMMANDS, *_plugins()]
+        return [*self.paths, *_plugins()]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in COMMANDS:
+        if cmd_name in self.paths:
             return super().get_command(ctx, cmd_name)
         point = _plugins().get(cmd_name)
         if point is None:
@@ -114,43 +137,43 @@ class Root(LazyGroup, CommandGroup):
         with _exit_on_broken_pipe():
             return super().invoke(ctx)
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> list["CompletionItem"]:
-        from click.shell_completion import CompletionItem
 
-        found = [
-            CompletionItem(name, help=help) for name, help in _summaries().items() if name.startswith(incomplete)
-        ]
-        return found + click.Command.shell_complete(self, ctx, incomplete)
+    def summaries(self) -> dict[str, dict[str, str]]:
+        found = super().summaries()
+        if plugins := _plugins():
+            found["Plug-ins"] = {name: _plugin_summary(point) for name, point in plugins.items()}
+        return found
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(_summaries().items()))
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self.format_commands(ctx, formatter)
+        Command.format_options(self, ctx, formatter)
 
 
 @click.group(
     cls=Root,
     reads=True,
     stale=True,
-    paths={name: path for name, (path, _) in COMMANDS.items()},
+    epilog=EXIT_CODES,
+    sections=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(__version__, message="%(version)s")
+@click.option(
+    "--completion",
+    type=click.Choice(["bash", "zsh", "fish"]),
+    metavar="SHELL",
+    expose_value=False,
+    callback=_print_completion,
+    help="Print the completion script for bash, zsh or fish.",
+)
 def cli() -> None:
     """tiflow: a highly available distributed task scheduler.
 
     \b
-    Start a cluster on this machine:  tiflow dev
-    Run a job and show its result:    tiflow job run job.toml
-    Check the cluster:                tiflow status
-
-    \b
-    Exit codes:
-      0  success                      6   limit reached
-      1  job failed, or no quorum     7   no master available; retry
-      2  invalid input                8   unknown whether it happened; safe to retry
-      3  not found                    9   permission denied
-      4  already exists               10  not authenticated
-      5  not possible in this state   70  bug in tiflow
+    Examples:
+      tiflow dev                    # start a cluster on this machine
+      tiflow job run -- echo hello  # run a command, and print its output
+      tiflow status --watch         # watch the cluster
     """
 
 

@@ -6,7 +6,7 @@ A plug-in registers a command, or a group of commands, with an entry point in th
     @click.argument("job_id", type=JOB)
     def primes(job_id):
         '''Show how many primes a job has found.'''
-        status = connect().get(job_id).members[0].status
+        status = connect().job(job_id).info().members[0].status
         if not print_data(status, [job_id]):
             print_fields([("found", status["found"])])
 
@@ -71,13 +71,13 @@ def show_progress(updates: Iterable[JobInfo]) -> None:
     From now on, the client of `connect` retries its reads during an outage of the masters.
 
     Args:
-        updates: One or more results of `Client.get`, usually from a generator that polls.
+        updates: One or more results of `Job.info`, usually from a generator that polls.
     """
-    from tiflow.client.display.member_progress import follow_members  # slow to import
+    from tiflow.client.display.progress import follow  # slow to import
 
     outlast_outages()
     if given().quiet:
         for _ in updates:
             pass
     else:
-        follow_members(updates, retries=False)
+        follow(updates, retries=False)

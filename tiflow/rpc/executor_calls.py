@@ -7,7 +7,7 @@ same uid. So each call names its executor, and others refuse it.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import NamedTuple, TYPE_CHECKING, Any
 
 import grpc
 
@@ -102,7 +102,12 @@ def may_have_log(name: str, task: TaskInfo | None, attempt: int) -> bool:
     return log_holder(task, attempt) in ("", name)
 
 
-def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) -> str:
+class NoOutputReason(NamedTuple):
+    text: str
+    is_empty: bool = False  #: whether the task has run, and no executor that could have its output is gone
+
+
+def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) -> NoOutputReason:
     """Explain why no executor has output of a task.
 
     Args:
@@ -111,21 +116,26 @@ def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) ->
         gone: Names of the executors that are gone.
     """
     if task is None:
-        return "the job no longer lists this task"
+        return NoOutputReason("the job no longer lists this task")
     pending = task.state in ("waiting", "placed")
     started = task.attempt - pending
     if task.state == "skipped" or (task.state == "canceled" and not task.executor):
-        return f"it was {task.state} before it started"
+        return NoOutputReason(f"it was {task.state} before it started")
     if pending and started <= 0:
-        return f"it has not started yet: it is {task.state}" + f" ({task.reason})" * bool(task.reason)
+        return NoOutputReason(f"it has not started yet: it is {task.state}" + f" ({task.reason})" * bool(task.reason))
     if attempt > started > 0:
-        return f"it has had only {started} attempts, not {attempt}"
+        return NoOutputReason(f"it has had only {started} attempts, not {attempt}")
     why = "it wrote nothing, or its log was removed ([retention] in the settings of its executor)"
+    is_empty = True
     if log_holder(task, attempt):
         if task.executor in gone:
             why = f"it ran on executor {task.executor}, which is gone"
+            is_empty = False
     elif gone:
+        is_empty = False
         why = f"it wrote nothing, or it ran on an executor that is gone ({', '.join(sorted(gone)[:GONE_NAMED_MAX])})"
     if started > 1 and not attempt:
         why += f"; that was attempt {started}, and `tiflow job logs --attempt N` shows an earlier one"
-    return why
+    return NoOutputReason(why, is_empty)
+
+

@@ -104,12 +104,6 @@ class RaftHealth(Struct, frozen=True):
     masters: tuple[MasterInfo, ...]
 
 
-class ClusterHealth(Struct, frozen=True):
-    """The output of `tiflow cluster status`."""
-
-    healthy: bool
-    trouble: str  #: why the cluster cannot schedule; "" if it can
-    cluster: ClusterInfo
 
 
 class Dashboard(Struct, frozen=True):

@@ -134,6 +134,7 @@ class JobInfo(Struct, frozen=True):
     follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Client.get`
     parent: str = ""  #: id of the durable job of which this job is a step; only from `Client.get`
     explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
+    preparing: tuple[str, ...] = ()  #: what executors do before tasks can start; `waiting` includes these lines
 
     @property
     def durable(self) -> bool:

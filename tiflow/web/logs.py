@@ -98,7 +98,7 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
             gone = {holder, *(one.name for one in executors)} - {"", *(one.name for one in alive)}
             raise (Gone if holder in gone else _NoOutput)(
                 f"task {task.index} of group {task.group} of job {id} has no output: "
-                f"{why_no_output(task, request.attempt, gone)}"
+                f"{why_no_output(task, request.attempt, gone).text}"
             )
         await asyncio.sleep(POLL_S)
 

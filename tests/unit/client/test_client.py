@@ -785,7 +785,7 @@ def test_an_error_explains_why_a_task_has_no_output(
 ):
     task = TaskInfo("main", 0, state, attempt, executor, "", "after a")
 
-    assert why_no_output(task, requested, ["e2"]).partition("; that was attempt")[0] == reason
+    assert why_no_output(task, requested, ["e2"]).text.partition("; that was attempt")[0] == reason
 
 
 def test_the_status_of_all_masters_is_returned(client: Client):

@@ -4,47 +4,38 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common.command import CommandGroup
+from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
+from tiflow.cli.common.options import Duration
 from tiflow.cli.common.output import echo, local_time, print_data, print_record, print_table, shows_data
 
 if TYPE_CHECKING:
     from tiflow.security.audit import AuditCheck, AuditLine
 
-SINCE_MS_MAX = 3_650 * 86_400_000
 
 
-@click.group(invoke_without_command=True, cls=CommandGroup)
+@command()
 @click.option("--by", default="", metavar="NAME", help="Only calls of this caller.")
 @click.option("--project", default="", metavar="NAME", help="Only calls about this project.")
 @click.option("--refused", is_flag=True, help="Only calls that were not allowed.")
-@click.option("--since", default="1d", metavar="DURATION", help="Only recent calls. Default: 1d.")
+@click.option("--since", "since_s", default="1d", type=Duration(1), help="Only recent calls. Default: 1d.")
 @click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Newest lines. Default: 100; 0: all.")
-@click.pass_context
+@click.option("--verify", is_flag=True, help="Check that no line was changed, removed or inserted; else exit with 1.")
 def audit(
-    ctx: click.Context,
-    by: str,
-    project: str,
-    refused: bool,
-    since: str,
-    limit: int,
-) -> None:
-    """Show the audit logs of all masters, the oldest line first.
+by: str, project: str, refused: bool, since_s: float, limit: int, verify: bool) -> int:
+    """Show the audit log of all masters, oldest line first.
 
-    They have each write, each refusal, and each reading of secrets, results and backups. With --json, each line is an
-    object that also has the proof of the caller and the revision.
+    The log records every change, every refused call, and every read of secrets, results and backups. With --json,
+    each line is an object that also includes the caller's credential and the revision.
 
     \b
     Examples:
       tiflow audit --by ops --since 1d
       tiflow audit verify
     """
-    if ctx.invoked_subcommand is not None:
-        return
-    from tiflow.base.values import parse_duration_ms
-
-    since_s = parse_duration_ms(since, "--since", 1, SINCE_MS_MAX) / 1_000
-    lines = connect().audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)
+    if verify:
+        return _verify()
+    lines = connect().admin.audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)
     if shows_data():
         for line in lines:
             print_record(line, line.object)
@@ -54,16 +45,11 @@ def audit(
         echo(f"these are the newest {limit} lines; --limit 0 shows all", err=True)
     for message in lines.missing:
         echo(f"warning: {message}", err=True)
+    return 0
 
 
-@audit.command()
-def verify() -> int:
-    """Check that no line was changed, removed or inserted. Exit with 1 otherwise.
-
-    \b
-    Example: tiflow audit verify
-    """
-    checks = connect().audit.verify()
+def _verify() -> int:
+    checks = connect().admin.audit.verify()
     if not print_data(checks):
         rows = ((one.master, one.lines, one.head[:16] or "-", _state(one)) for one in checks)
         print_table(("MASTER", "LINES", "LAST HASH", "STATE"), rows)

@@ -7,6 +7,7 @@ import click
 from tiflow.cli.access.token import ROLE, projects_option
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
+from tiflow.cli.common.options import timeout_option
 from tiflow.cli.common.output import echo, print_data, print_fields
 from tiflow.cli.common.paths import OutputPath, hide_from_tasks
 from tiflow.errors import InvalidArgument
@@ -124,8 +125,8 @@ def revoke(name: str) -> None:
     tokens = [
         one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
     ]
-    is_executor = name in {one.name for one in client.executors()}
-    number = client.revoke_certificates(name)
+    is_executor = name in {one.name for one in client.admin.executors()}
+    number = client.admin.revoke_certificates(name)
     for id in tokens:
         echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
     if not (is_executor or tokens):
@@ -153,9 +154,7 @@ def revoke(name: str) -> None:
     metavar="NAME",
     help="A master, an executor or a token that may be locked out; may contain *, and may be repeated.",
 )
-@click.option(
-    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
-)
+@timeout_option
 def rotate(
     directory: Path, old: Path | None, finish: bool, ignored: tuple[str, ...], timeout_s: float | None
 ) -> None:

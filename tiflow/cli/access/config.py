@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from tiflow.base.values import is_local_address, parse_addresses
 from tiflow.cli.common.command import Group
-from tiflow.cli.common.names import CONTEXT, PROJECT
-from tiflow.cli.common.options import given
+from tiflow.cli.common.names import PROJECT
+from tiflow.cli.common.options import complete_context
 from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table
 from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.cli.common.several import Deleted, for_each
@@ -55,7 +55,7 @@ def config() -> None:
 
 
 @config.command(name="set-context", local=True)
-@click.argument("name", type=CONTEXT)
+@click.argument("name", shell_complete=complete_context)
 @click.option("--master-addrs", metavar="HOST:PORT,...", help="The masters. Name all of them.")
 @click.option("--ca-path", type=click.Path(), metavar="FILE", help="CA certificate of a cluster with TLS (PEM).")
 @click.option("--cert-path", type=click.Path(), metavar="FILE", help="Your certificate (PEM).")
@@ -129,7 +129,7 @@ def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:
 
 
 @config.command(name="use-context", local=True)
-@click.argument("name", type=CONTEXT, required=False)
+@click.argument("name", shell_complete=complete_context, required=False)
 @click.option("--none", is_flag=True, help="Use no context: `tiflow dev`, or 127.0.0.1:10240.")
 def use_context(name: str | None, none: bool) -> None:
     """Make a context the current one, in all your terminals.
@@ -153,23 +153,11 @@ def use_context(name: str | None, none: bool) -> None:
     _warn_if_overridden(name or "")
 
 
-@config.command(name="current-context", local=True)
-def current_context() -> None:
-    """Print the context that commands use in this terminal. Exit with 3 if they use none.
-
-    \b
-    Example: tiflow config current-context
-    """
-    name, settings = choose(Context(parse_addresses(given().master_addrs, "--master-addrs")), given().context or None)
-    if not name:
-        raise NotFound(f"no context is in use; commands go to {', '.join(settings.master_addrs)}")
-    if not print_data(_info(read_config(), name)):
-        echo(name)
 
 
 @config.command(name="list", local=True, reads=True)
 def list_() -> None:
-    """List the contexts.
+    """List the contexts. `-o wide` adds their files, and the ids of their tokens.
 
     \b
     Example: tiflow config list
@@ -177,40 +165,17 @@ def list_() -> None:
     saved = read_config()
     infos = tuple(_info(saved, name) for name in sorted(saved.contexts))
     if not print_data(infos):
-        print_table(("NAME", "CURRENT", "MASTERS", "PROJECT", "PROOF", "CA"), map(_row, infos), wide=["CA"])
+        wide = ("CA", "CERTIFICATE", "KEY", "TOKEN")
+        print_table(("NAME", "CURRENT", "MASTERS", "PROJECT", "LOGIN", *wide), map(_row, infos), wide)
         if not infos:
             note("there are no contexts; `tiflow config set-context` creates one")
     _warn_if_overridden(saved.current_context)
 
 
-@config.command(local=True, reads=True)
-@click.argument("names", nargs=-1, type=CONTEXT, metavar="[NAME]...")
-def view(names: tuple[str, ...]) -> None:
-    """Show all settings of some or all contexts. Tokens are hidden.
-
-    \b
-    Example: tiflow config view prod
-    """
-    saved = read_config()
-    infos = tuple(_info(saved, name) for name in names or sorted(saved.contexts))
-    if print_data(infos[0] if len(names) == 1 else infos):
-        return
-    print_fields([("file", config_path())])
-    for one in infos:
-        echo()
-        print_fields(
-            [
-                ("name", f"{one.name} (current)" if one.current else one.name),
-                ("master-addrs", ",".join(one.master_addrs)),
-                ("project", one.project),
-                *((key.replace("_", "-"), getattr(one, key)) for key in PATHS),
-                ("token", one.token_id and f"hidden; its id is {one.token_id}"),
-            ]
-        )
 
 
 @config.command(name="delete-context", local=True)
-@click.argument("names", nargs=-1, required=True, type=CONTEXT, metavar="NAME...")
+@click.argument("names", nargs=-1, required=True, shell_complete=complete_context, metavar="NAME...")
 def delete_context(names: tuple[str, ...]) -> int:
     """Delete contexts. Their tokens stay valid until they are revoked.
 
@@ -242,10 +207,14 @@ def _not_found(name: str) -> NotFound:
     return NotFound(f"context {name} not found; `tiflow config list` lists the contexts")
 
 
-def _row(one: ContextInfo) -> tuple[str, ...]:
-    proof = "token" if one.token_id else "token file" if one.token_file else "certificate" if one.cert_path else "-"
-    masters = ",".join(one.master_addrs)
-    return one.name, "*" if one.current else "-", masters, one.project or "-", proof, one.ca_path or "-"
+def _row(one: ContextInfo) -> list[str]:
+    token, login = one.token_id or one.token_file, ""
+    if token:
+        login = "token"
+    elif one.cert_path:
+        login = "certificate"
+    cells = [one.name, "*" if one.current else "", ",".join(one.master_addrs), one.project, login]
+    return [cell or "-" for cell in (*cells, one.ca_path, one.cert_path, one.key_path, token)]
 
 
 def _warn_if_overridden(current: str) -> None:

@@ -20,7 +20,7 @@ QUOTA = click.IntRange(0, 1_000_000_000)
 
 @click.group(cls=Group)
 def project() -> None:
-    """Manage projects: quotas and shares of the slots.
+    """Manage projects and their quotas.
 
     A job file sets `project = "NAME"`. Other jobs belong to the project of your context or token, or to `default`.
 
@@ -77,29 +77,18 @@ def set_(
 
 
 @project.command(name="list", reads=True, stale=True)
-def list_() -> None:
-    """List projects with their usage and quotas.
+@click.argument("names", nargs=-1, type=PROJECT, metavar="[NAME]...")
+def list_(names: tuple[str, ...]) -> None:
+    """List some or all projects with their usage and quotas.
 
     \b
     Example: tiflow project list
     """
-    projects = connect().projects.list()
-    _show(list(projects), projects)
+    projects = connect().projects
+    found = [projects.get(name) for name in names] or list(projects.list())
+    _show(found, found)
 
 
-@project.command(reads=True, stale=True)
-@click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
-def get(names: tuple[str, ...]) -> int:
-    """Show projects with their usage and quotas.
-
-    \b
-    Example: tiflow project get research
-    """
-    found: list[ProjectInfo] = []
-    code = for_each(names, connect().projects.get, found.append)
-    if found:
-        _show(found, found)
-    return code
 
 
 @project.command()

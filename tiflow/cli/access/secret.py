@@ -7,6 +7,7 @@ import click
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import SECRET
+from tiflow.cli.common.options import timeout_option
 from tiflow.cli.common.output import echo, print_data, print_table, when
 from tiflow.cli.common.several import Deleted, for_each
 
@@ -82,9 +83,7 @@ def delete(names: tuple[str, ...]) -> int:
 
 
 @secret.command(name="rotate-key")
-@click.option(
-    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
-)
+@timeout_option
 def rotate_key(timeout_s: float | None) -> None:
     """Encrypt all secrets with a new key, and delete the old key.
 

@@ -37,12 +37,13 @@ def token() -> None:
     of each master.
 
     \b
-    Roles; each of the first four includes those before it:
+    Roles; each of the first four includes the roles above it:
       viewer     see jobs, tasks, schedules, logs and results
       submitter  submit, pause, cancel and delete jobs and schedules
       operator   drain executors, transfer the leadership, manage projects
       admin      tokens, secrets, backups, upgrades and the audit log
       metrics    read /metrics, and nothing else
+      executor   join the cluster once, as an executor
 
     \b
     Example: tiflow token create nightly --role submitter --project research
@@ -50,27 +51,48 @@ def token() -> None:
 
 
 @token.command()
-@click.argument("name")
-@click.option("--role", required=True, type=ROLE, help="See `tiflow token --help`.")
+@click.argument("name", default="", metavar="NAME")
+@click.option("--role", type=click.Choice((*ROLE.choices, "executor")), help="See `tiflow token --help`.")
 @projects_option
-@click.option(
-    "--ttl", default="90d", metavar="DURATION", help='Time after which it expires, or "never". Default: 90d.'
-)
-def create(name: str, role: str, projects: tuple[str, ...], ttl: str) -> None:
-    """Print a new token for the person or program NAME. It cannot be shown again.
+@click.option("--ttl", metavar="DURATION", help='Time until it expires, or "never". Default: 90d; executors: 15m.')
+@click.option("--offline", is_flag=True, help="Only print a random token, for [security] tokens of the masters.")
+def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | None, offline: bool) -> None:
+    """Print a new token for the person, program or executor NAME. It cannot be shown again.
+
+    An executor uses its token once, with `tiflow executor --token-file`. It then gets a certificate, which it renews
+    by itself.
 
     \b
-    Example: tiflow token create nightly --role submitter --project research --ttl 720h
+    Examples:
+      tiflow token create nightly --role submitter --project research --ttl 30d
+      tiflow token create e7 --role executor > e7.token
+      tiflow token create --offline > metrics-token
     """
-    ttl_s = None if ttl == "never" else ttl_seconds(ttl)
-    print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
-
-
-def ttl_seconds(text: str) -> float:
     from tiflow.base.values import parse_duration_ms
     from tiflow.rpc.api import TTL_MS_MAX
+    from tiflow.security.tokens import new_token
 
-    return parse_duration_ms(text, "--ttl", 1_000, TTL_MS_MAX) / 1_000
+    if offline:
+        if name or role or projects or ttl:
+            raise click.UsageError("--offline takes no other arguments; the masters' settings give the name and role")
+        print_token(new_token())
+        return
+    if not (name and role):
+        raise click.UsageError("give a NAME and a --role")
+    if ttl is None:
+        ttl = "15m" if role == "executor" else "90d"
+    if role == "executor" and (projects or ttl == "never"):
+        raise click.UsageError("the token of an executor must expire, and cannot have a --project")
+    if ttl == "never":
+        print_token(connect().tokens.create(name, role, projects=projects, ttl_s=None))
+        return
+    ttl_s = parse_duration_ms(ttl, "--ttl", 1_000, TTL_MS_MAX) / 1_000
+    if role == "executor":
+        print_token(connect().tokens.create_for_executor(name, ttl_s=ttl_s))
+    else:
+        print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
+
+
 
 
 def print_token(text: str) -> None:
@@ -113,20 +135,6 @@ def revoke(ids: tuple[str, ...]) -> int:
     return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
 
 
-@token.command(local=True)
-def generate() -> None:
-    """Print a random token for [security] tokens of the masters.
-
-    It needs no cluster, and is valid only where the settings name its file.
-
-    \b
-    Example: tiflow token generate > metrics-token
-    """
-    from tiflow.security.tokens import new_token
-
-    text = new_token()
-    if not print_data({"token": text}, [text]):
-        echo(text)
 
 
 @command(reads=True)
@@ -137,7 +145,7 @@ def whoami() -> None:
     Example: tiflow whoami
     """
     client = connect()
-    me = client.whoami()
+    me = client.admin.whoami()
     if print_data(me):
         return
     print_fields(

@@ -1,4 +1,4 @@
-"""`tiflow raft backup` for a stopped cluster, and `restore` for its backups and those of `tiflow cluster backup`."""
+"""`tiflow cluster backup` and `tiflow cluster restore`."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -10,6 +10,8 @@ import click
 
 from tiflow.base.terminal import size
 from tiflow.cli.common.command import command, only_on_linux
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, print_data, print_fields
 from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
@@ -28,45 +30,75 @@ _keys_option = click.option(
 )
 
 
-@command(local=True)
-@click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
-@click.argument("file", type=OutputPath(path_type=Path))
+@command()
+@click.argument("file", type=OutputPath())
+@click.option(
+    "--offline",
+    "data_dir",
+    metavar="DATA-DIR",
+    type=click.Path(path_type=Path),
+    help="Back up the stopped master that has this data directory.",
+)
 @click.option(
     "--executor-dir",
     metavar="DIR",
     multiple=True,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Data directory of a stopped executor, from which needed data is read. Can be repeated.",
+    help="With --offline: also read data from this stopped executor. May be repeated.",
 )
-@click.option("--ca-path", default="", metavar="FILE", help="The master's setting of this name, if it has one.")
-@click.option("--cert-path", default="", metavar="FILE", help="The master's certificate, if its settings name one.")
-@click.option("--key-path", default="", metavar="FILE", help="The private key of that certificate.")
-def backup(
-    data_dir: Path, file: Path, executor_dir: tuple[Path, ...], ca_path: str, cert_path: str, key_path: str
-) -> None:
-    """Back up the stopped master of DATA-DIR to FILE.
+@click.option("--verify", is_flag=True, help="Check the existing backup FILE instead of writing one.")
+@_keys_option
+def backup(file: str, data_dir: Path | None, executor_dir: tuple[Path, ...], verify: bool, keys: Path | None) -> int:
+    """Back up the cluster to FILE, or verify a backup.
 
-    To keep every acknowledged change, stop all masters and back up a majority of them. Leave the executors running:
-    this command reads code and data of unfinished jobs from them, with the certificate of the master.
+    A backup contains jobs, schedules, projects, executors, archived jobs and checkpoints, and the code and data of
+    unfinished jobs and schedules. It contains no keys. For regular backups, see [backup] in the masters' settings.
+
+    To move a cluster without losing any change, stop all masters and back up a majority of them with --offline. Leave
+    the executors running, because code and data are read from them. If the master's settings name its certificate,
+    pass the same --ca-path, --cert-path and --key-path.
+
+    --verify restores FILE below $TMPDIR, and names the jobs and schedules that could not continue. FILE may also be a
+    URL, or a directory of regular backups. The exit code is 1 if a restore would lose something; missing keys count
+    only with --keys.
 
     \b
-    Example: tiflow raft backup data/master m0.backup
+    Examples:
+      tiflow cluster backup tiflow-$(date +%F).backup
+      tiflow cluster backup --offline data/master m0.backup
+      tiflow cluster backup --verify s3://bucket/tiflow --keys saved-keys
     """
     only_on_linux()
+    if verify and data_dir:
+        raise click.UsageError("--verify and --offline cannot be used together")
+    if keys and not verify:
+        raise click.UsageError("--keys needs --verify")
+    if executor_dir and not data_dir:
+        raise click.UsageError("--executor-dir needs --offline")
+    if verify:
+        return _verify(file, keys)
+    if data_dir:
+        save(_offline_parts(data_dir, executor_dir), Path(file))
+    else:
+        save(connect().admin.backup(), Path(file))
+    return 0
+
+
+def _offline_parts(data_dir: Path, executor_dirs: Iterable[Path]) -> Iterable[bytes]:
     from tiflow.exec.data.layout import public_dir
     from tiflow.master.archive import backup as backup_file
     from tiflow.master.archive.backup_blobs import Executors
 
     executors = Executors(
-        _credentials(data_dir, ca_path, cert_path, key_path),
-        [Path(public_dir(str(directory)), "blobs") for directory in executor_dir],
+        _credentials(data_dir, given().ca_path, given().cert_path, given().key_path),
+        [Path(public_dir(str(directory)), "blobs") for directory in executor_dirs],
         warn=lambda text: echo(f"warning: {text}", err=True),
     )
-    save(backup_file.parts_of_member(data_dir, executors), file)
+    return backup_file.parts_of_member(data_dir, executors)
 
 
 def _credentials(data_dir: Path, ca_path: str, cert_path: str, key_path: str) -> "Credentials":
-    """Return what the stopped master has shown to executors."""
+    """Return the credentials that the stopped master used with executors."""
     from tiflow.config.security import OWN_TLS
     from tiflow.security.local_key import LocalKey
     from tiflow.security.principal import MASTER
@@ -98,20 +130,7 @@ def save(parts: Iterable[bytes], file: Path) -> None:
     show_facts(found, findings)
 
 
-@command(local=True)
-@click.argument("source", metavar="FILE")
-@_keys_option
-def verify(source: str, keys: Path | None) -> int:
-    """Check a backup, and name the jobs and schedules that could not continue after its restore.
-
-    This restores FILE into a scratch directory below $TMPDIR, and compares the two. FILE may be a URL. For the
-    directory of scheduled backups, the newest one is checked. No cluster is needed. The exit code is 1 if a restore
-    would lose something; a missing key counts only with --keys.
-
-    \b
-    Example: tiflow cluster backup verify s3://bucket/tiflow --keys saved-keys
-    """
-    only_on_linux()
+def _verify(source: str, keys: Path | None) -> int:
     from tiflow.master.archive import backup as backup_file
 
     with _local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, _disk_errors(scratch):
@@ -119,6 +138,8 @@ def verify(source: str, keys: Path | None) -> int:
         found = {"file": file.name, "size": file.stat().st_size} | facts(restored.backup, restored.state)
     show_facts(found | {"archived_jobs": archived}, restored.findings)
     return 0 if restored.findings.is_complete else 1
+
+
 
 
 @contextmanager
@@ -191,8 +212,8 @@ def restore(
     Run this for each new master, with the same FILEs and --peers, before you start the first one. No backup
     has keys, so name them with --keys. If anything would be lost, this command names it and writes nothing.
 
-    From `tiflow raft backup`: the cluster keeps its id, its executors and its metadata database. Never start the old
-    masters again. From `tiflow cluster backup`: the cluster gets a new id. It must not use the metadata database
+    From a backup with --offline: the cluster keeps its id, its executors and its metadata database. Never start the old
+    masters again. From any other backup: the cluster gets a new id. It must not use the metadata database
     of the old one. Restart the executors that should join it. FILE may be a URL, or a directory of backups.
 
     \b

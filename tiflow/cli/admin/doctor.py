@@ -68,7 +68,7 @@ def _diagnose(data_dir: str, bundle: str) -> "Diagnosis":
         from tiflow.client.doctor import diagnose
 
         return diagnose(str(error), data_dir, bundle)
-    return client.diagnose(data_dir=data_dir, bundle=bundle)
+    return client.admin.diagnose(data_dir=data_dir, bundle=bundle)
 
 
 def _print_bundle(data_dir: str) -> "Diagnosis":

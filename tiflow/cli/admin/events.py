@@ -7,7 +7,7 @@ import click
 
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.marks import echo_parts
+from tiflow.cli.common.output import echo_parts
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import end_with_reader, is_wide, note, print_data, print_record, when
@@ -42,7 +42,7 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
       tiflow events -f
       tiflow events -f --tail 0 --job nightly -o jsonl
     """
-    stream = connect().cluster_events(job=job, tail=tail, follow=follow)
+    stream = connect().admin.cluster_events(job=job, tail=tail, follow=follow)
     if follow:
         end_with_reader()
         for event in stream:
@@ -53,7 +53,7 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
             _show(event)
         if job:
             note(
-                f"{'' if found else 'no recent events; '}`tiflow job events {' '.join(job)}` shows the whole history"
+                f"these are only recent events; `tiflow job history {job[0]}` shows all of them"
             )
         elif len(found) == tail:
             note(f"these are the last {tail} events; --tail shows more")

@@ -1,4 +1,4 @@
-"""`tiflow executor drain` and `undrain`."""
+"""`tiflow executor drain`."""
 
 import time
 from collections import Counter, defaultdict
@@ -13,10 +13,11 @@ from tiflow.cli.admin.executor_status import describe, label_option, parse_label
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR
-from tiflow.cli.common.options import dry_run_option
+from tiflow.cli.common.options import Duration, dry_run_option
 from tiflow.cli.common.output import echo, note
 from tiflow.cli.common.several import for_each
 from tiflow.errors import NotFound, TiflowError
+from tiflow.views.executors import by_name, find, matches
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -29,15 +30,16 @@ SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results 
 @command()
 @click.argument("names", nargs=-1, type=EXECUTOR, metavar="[NAME]...")
 @label_option
-@click.option("--deadline", metavar="DURATION", help="Move tasks that still run after this time, for example 10m.")
+@click.option("--deadline", "deadline_s", type=Duration(), help="Move tasks that still run after this time.")
+@click.option("--undo", is_flag=True, help="End the drain, so that the executors get new tasks again.")
 @click.option("--wait", is_flag=True, help="Wait until the tasks have ended and the data is copied.")
 @dry_run_option
-def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, wait: bool, dry_run: bool) -> int:
+def drain(names: Sequence[str], labels: tuple[str, ...], deadline_s: float | None, undo: bool, wait: bool, dry_run: bool) -> int:
     """Drain executors: schedule no new tasks on them.
 
     Running tasks finish, unless there is a deadline: then they get SIGTERM, SIGKILL after their grace period, and run
     again on another executor. This does not count as a failed attempt. An executor stays drained when it restarts,
-    until `tiflow executor undrain`. Draining it again can only move the deadline forward.
+    until you use --undo. Draining it again can only bring the deadline forward.
 
     Large results, logs and output files stay on the executor. A warning names the jobs with results that exist only
     there.
@@ -45,21 +47,18 @@ def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, w
     \b
     Examples:
       tiflow executor drain e7 e8 --deadline 10m --wait
-      tiflow executor drain e7 --deadline 0s
+      tiflow executor drain e7 --undo
       tiflow executor drain --label zone=eu --dry-run
     """
-    from tiflow.base.values import parse_duration_ms
-    from tiflow.spec.model import TIMEOUT_MS_MAX
-    from tiflow.views.executors import by_name, find
-
-    deadline_s = None
-    if deadline is not None:
-        deadline_s = parse_duration_ms(deadline, "--deadline", 0, TIMEOUT_MS_MAX) / 1_000
+    if undo:
+        if wait or deadline_s is not None:
+            raise click.UsageError("--undo cannot be used with --wait or --deadline")
+        return _undo(names, labels, dry_run)
     names, client = _select(names, labels, with_gone=False), connect()
     done: dict[str, ExecutorInfo] = {}
 
     def start(name: str) -> "ExecutorInfo":
-        done[name] = client.drain(name, deadline_s=deadline_s)
+        done[name] = client.admin.drain(name, deadline_s=deadline_s)
         return done[name]
 
     def show(info: "ExecutorInfo") -> None:
@@ -67,7 +66,7 @@ def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, w
         echo(f"executor {info.name} {state}; running tasks: {info.running}")
 
     if dry_run:
-        done = {name: one for name, one in by_name(client.executors()).items() if name in names}
+        done = {name: one for name, one in by_name(client.admin.executors()).items() if name in names}
     elif wait:
         for name in names:  # all before the wait, so that no task moves to one of the others
             with suppress(NotFound):  # reported below
@@ -79,38 +78,28 @@ def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, w
     return code
 
 
-@command()
-@click.argument("names", nargs=-1, type=EXECUTOR, metavar="[NAME]...")
-@label_option
-@dry_run_option
-def undrain(names: Sequence[str], labels: tuple[str, ...], dry_run: bool) -> int:
-    """Make executors schedulable again.
-
-    \b
-    Examples:
-      tiflow executor undrain e7 e8
-      tiflow executor undrain --label zone=eu
-    """
-    from tiflow.views.executors import by_name, find
-
+def _undo(names: Sequence[str], labels: tuple[str, ...], dry_run: bool) -> int:
     def show(info: "ExecutorInfo") -> None:
-        would = "would be undrained; it " if info.drain else "would not change; it "
-        echo(f"executor {info.name} {would * dry_run}is {describe(info)}")
+        if not dry_run:
+            echo(f"executor {info.name} is {describe(info)}")
+        elif info.drain:
+            echo(f"executor {info.name} would be undrained; it is {describe(info)}")
+        else:
+            echo(f"executor {info.name} would not change; it is {describe(info)}")
 
-    names, client = _select(names, labels, with_gone=True), connect()
-    call = partial(find, by_name(client.executors())) if dry_run else client.undrain
+    names, admin = _select(names, labels, with_gone=True), connect().admin
+    call = partial(find, by_name(admin.executors())) if dry_run else admin.undrain
     return for_each(names, call, show, as_list=bool(labels))
 
 
 def _select(names: Sequence[str], labels: tuple[str, ...], *, with_gone: bool) -> Sequence[str]:
     """Return the names, or those of the executors with the labels; `with_gone` also of drained ones that are gone."""
-    from tiflow.views.executors import by_name, matches
 
     if bool(names) == bool(labels):
         raise click.UsageError("give either names of executors, or --label", click.get_current_context())
     if labels:
         wanted = parse_label_option(labels)
-        found = (one for one in by_name(connect().executors()).values() if matches(one, (), wanted))
+        found = (one for one in by_name(connect().admin.executors()).values() if matches(one, (), wanted))
         names = [one.name for one in found if one.state != "gone" or (with_gone and one.drain)]
         if not names:
             raise NotFound(f"no executor has the labels {','.join(labels)}; see `tiflow executor list -o wide`")
@@ -122,15 +111,14 @@ def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, Ex
     has neither."""
     from msgspec.structs import replace
 
-    from tiflow.views.executors import by_name
 
     if running := sum(one.running for one in drained.values()):
         note(f"waiting for running tasks: {running}; Ctrl-C ends the wait, but not the drain")
     if blobs := sum(one.blobs_left for one in drained.values()):
-        note(f"waiting until other machines with room have copied data of jobs (blobs: {blobs})")
+        note(f"waiting until other machines with room have copied data of jobs ({blobs} files)")
     while any(one.running or one.blobs_left for one in drained.values()):
         time.sleep(POLL_S)
-        listed = by_name(client.executors())
+        listed = by_name(client.admin.executors())
         drained = {name: listed.get(name) or replace(one, running=0, blobs_left=0) for name, one in drained.items()}
     return drained
 
@@ -143,7 +131,7 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
     if not names:
         return
     stop_s = time.monotonic() + SEARCH_S_MAX
-    jobs = client.list(limit=SEARCH_JOBS_MAX)
+    jobs = client.jobs(limit=SEARCH_JOBS_MAX)
     is_complete = not (jobs.next or jobs.warning)
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for id, row in _rows(client, jobs):
@@ -165,7 +153,9 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
 
 
 def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, Ended]]":
+    from tiflow.client.job import task_ends
+
     for job in jobs:
         if job.result_rows and job.type != "pool":  # a pool fetches its results at once
             with suppress(NotFound):  # deleted in the meantime
-                yield from ((job.id, row) for row in client.history(job.id))
+                yield from ((job.id, row) for row in task_ends(client.job(job.id, uid=job.uid)))

@@ -1,24 +1,24 @@
-"""The commands that show executors: `tiflow executor list`, `get`, `tasks` and `log`."""
+"""`tiflow executor list` and `tiflow executor get`."""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import asdict
 
 from tiflow.base.terminal import known_size, size
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
-from tiflow.cli.common.several import for_each, for_each_titled
+from tiflow.cli.common.output import echo, is_wide, note, plural, print_data, print_fields, print_table, span, when
+from tiflow.cli.common.several import for_each
 
-if TYPE_CHECKING:
-    from tiflow.views.attempts import PlacedTask
-    from tiflow.views.records import ExecutorInfo
+from tiflow.views.attempts import PlacedTask
+from tiflow.views.executors import by_name, find
+from tiflow.views.records import ExecutorInfo
 
-WIDTH, LABEL_CHARS_MIN = 100, 16
 REASONS_MAX = 10  #: lines below the list
 
 label_option = click.option(
@@ -49,10 +49,10 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
       tiflow executor list
       tiflow executor list --state draining,drained --label zone=eu
     """
-    executors = connect().executors(state=state, labels=parse_label_option(labels))
+    executors = connect().admin.executors(state=state, labels=parse_label_option(labels))
     if print_data(executors):
         return
-    headers = ("NAME", "STATE", "SLOTS", "TASKS", "CPU", "MEMORY", "VERSION")
+    wide = ("ADDRESS", "RESOURCES", "DATA", "REGISTERED")
     rows = [
         (
             one.name,
@@ -62,27 +62,15 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
             _amount("cpu", one.capacity.get("cpu")),
             _amount("memory", one.capacity.get("memory")),
             one.version,
+            one.address,
+            _other_resources(one),
+            known_size(one.data_bytes),
+            when(one.registered_at_ms),
+            _labels(one) or "-",
         )
         for one in executors
     ]
-    used = sum(2 + max(len(str(cell)) for cell in column) for column in zip(headers, *rows, strict=True))
-    room = max(WIDTH - used, LABEL_CHARS_MIN)
-    wide = ("ADDRESS", "RESOURCES", "DATA", "REGISTERED")
-    print_table(
-        (*headers, *wide, "LABELS"),
-        [
-            (
-                *row,
-                one.address,
-                _other_resources(one),
-                known_size(one.data_bytes),
-                when(one.registered_at_ms),
-                _cut(_labels(one) or "-", room),
-            )
-            for row, one in zip(rows, executors, strict=True)
-        ],
-        wide=wide,
-    )
+    print_table(("NAME", "STATE", "SLOTS", "TASKS", "CPU", "MEMORY", "VERSION", *wide, "LABELS"), rows, wide)
     troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
         note(f"executor {one.name} is {describe(one)}")
@@ -92,77 +80,72 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         note("no executor matches" if state or labels else "no executor has registered; see `tiflow executor --help`")
 
 
-@command(reads=True, stale=True)
-@click.argument("names", nargs=-1, required=True, type=EXECUTOR, metavar="NAME...")
-def get(names: tuple[str, ...]) -> int:
-    """Show executors in full.
+class ExecutorDetails(ExecutorInfo, frozen=True, kw_only=True):
+    """The data that `tiflow executor get` prints."""
 
-    \b
-    Example: tiflow executor get e7
-    """
-    from tiflow.views.executors import by_name, find
-
-    shown: list[ExecutorInfo] = []
-
-    def show(info: "ExecutorInfo") -> None:
-        if shown:
-            echo()
-        shown.append(info)
-        print_fields(_fields(info))
-
-    return for_each(names, partial(find, by_name(connect().executors())), show)
+    tasks: tuple[PlacedTask, ...]
 
 
 @command(reads=True, stale=True)
 @click.argument("names", nargs=-1, required=True, type=EXECUTOR, metavar="NAME...")
-def tasks(names: tuple[str, ...]) -> int:
-    """List the tasks that are placed on an executor or run there.
-
-    -o name prints the ids of their jobs.
-
-    \b
-    Example: tiflow executor tasks e7
-    """
-    read = connect().executor_tasks
-    return for_each_titled("executor", names, read, _show_tasks, lambda found: {one.job_id: None for one in found})
-
-
-def _show_tasks(name: str, found: "Sequence[PlacedTask]") -> None:
-    print_table(
-        ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED"),
-        [(one.job_id, f"{one.group}/{one.index}", one.attempt, one.state, when(one.placed_at_ms)) for one in found],
-    )
-    if projects := ", ".join(connect().whoami().projects):
-        note(f"you see only the tasks of your projects ({projects}); executor {name} may have others")
-    elif not found:
-        note(f"executor {name} has no tasks")
-
-
-@command("log", reads=True)
-@click.argument("name", type=EXECUTOR)
-@click.option("--tail", type=click.IntRange(1), metavar="N", help="Print only the last N lines.")
-def log_(name: str, tail: int | None) -> None:
-    """Print the end of an executor's own log, at most 256 KiB. This needs the role admin.
-
-    For the output of tasks, use `tiflow job logs`.
+@click.option("--log", is_flag=True, help="Print the last 256 KiB of the executor's own log. Needs the role admin.")
+@click.option("--tail", type=click.IntRange(1), metavar="N", help="With --log: print only the last N lines.")
+def get(names: tuple[str, ...], log: bool, tail: int | None) -> int:
+    """Show executors with their resources, health and tasks.
 
     \b
-    Example: tiflow executor log e7 --tail 20
+    Examples:
+      tiflow executor get e7
+      tiflow executor get e7 --log --tail 20
     """
-    lines = connect().executor_log(name).splitlines()[-(tail or 0) :]
-    if not print_data(lines) and lines:
-        echo("\n".join(lines), indent=0)
+    if tail and not log:
+        raise click.UsageError("--tail needs --log")
+    admin = connect().admin
+    if log:
+        if len(names) > 1:
+            raise click.UsageError("--log takes one executor")
+        lines = admin.executor_log(names[0]).splitlines()[-(tail or 0) :]
+        if not print_data(lines) and lines:
+            echo("\n".join(lines), indent=0)
+        return 0
+    executors = by_name(admin.executors())
+
+    def read(name: str) -> ExecutorDetails:
+        return ExecutorDetails(**asdict(find(executors, name)), tasks=tuple(admin.executor_tasks(name)))
+
+    return for_each(names, read, _show, spaced=True)
 
 
-def describe(info: "ExecutorInfo") -> str:
+def _show(info: ExecutorDetails) -> None:
+    print_fields(_fields(info))
+    if info.tasks:
+        echo()
+        print_table(
+            ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED"),
+            [
+                (one.job_id, f"{one.group}/{one.index}", one.attempt, one.state, when(one.placed_at_ms))
+                for one in info.tasks
+            ],
+        )
+    if projects := ", ".join(connect().admin.whoami().projects):
+        note(f"you see only the tasks of your projects ({projects}); executor {info.name} may have others")
+
+
+
+
+
+
+
+
+def describe(info: ExecutorInfo) -> str:
     """Return the state of an executor, with all that is special about it."""
     left = f" ({span(info.drain_left_ms / 1_000)} left)" if info.drain_left_ms and info.running else ""
     if info.blobs_left and not info.running:
-        left = f" (blobs left to copy: {info.blobs_left})"
+        left = f" (files left to copy: {info.blobs_left})"
     return ", ".join([info.state + left, *_conditions(info).values()])
 
 
-def _conditions(info: "ExecutorInfo") -> dict[str, str]:
+def _conditions(info: ExecutorInfo) -> dict[str, str]:
     """Return a word and a description for each special condition."""
     if info.state == "gone":
         return {"drained": "drained"} if info.drain else {}
@@ -179,7 +162,7 @@ def _conditions(info: "ExecutorInfo") -> dict[str, str]:
     return {word: text for word, text in conditions.items() if text}
 
 
-def _fields(info: "ExecutorInfo") -> list[tuple[str, object]]:
+def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
     from tiflow.base.values import show_offset
 
     is_up, offset_ms = info.state != "gone", info.clock_offset_ms
@@ -194,7 +177,7 @@ def _fields(info: "ExecutorInfo") -> list[tuple[str, object]]:
         ("state", describe(info)),
         ("gone", when(info.gone_at_ms) if info.gone_at_ms else ""),
         ("address", info.address),
-        ("tasks", f"{info.running} on {info.slots} slot{'s' * (info.slots != 1)}"),
+        ("tasks", f"{info.running} on {plural(info.slots, 'slot')}"),
         *resources,
         ("data", known_size(info.data_bytes) if is_up else ""),
         ("failed attempts", failed),
@@ -214,15 +197,13 @@ def _amount(name: str, amount: int | None) -> str:
     return size(amount) if name == "memory" else f"{amount / 1_000:g}" if name == "cpu" else str(amount)
 
 
-def _other_resources(info: "ExecutorInfo") -> str:
+def _other_resources(info: ExecutorInfo) -> str:
     return ",".join(f"{name}={n}" for name, n in info.capacity.items() if name not in ("cpu", "memory")) or "-"
 
 
-def _labels(info: "ExecutorInfo") -> str:
+def _labels(info: ExecutorInfo) -> str:
     from tiflow.spec.model import is_automatic
 
     return ",".join(f"{key}={value}" for key, value in info.labels.items() if is_wide() or not is_automatic(key))
 
 
-def _cut(text: str, chars_max: int) -> str:
-    return text if is_wide() or len(text) <= chars_max else f"{text[: chars_max - 3]}..."

@@ -12,12 +12,6 @@ from tiflow.cli.common.output import echo, print_data, print_fields
 if TYPE_CHECKING:
     import sqlalchemy as sa
 
-url_options = (
-    click.option("--config", metavar="FILE", help="Settings file of a master, to read the URL from [metadata]."),
-    click.option(
-        "--url", metavar="URL", help="For example mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE."
-    ),
-)
 
 
 @click.group(cls=Group)
@@ -32,8 +26,9 @@ def metadata() -> None:
 
 
 @metadata.command(local=True)
-@url_options[0]
-@url_options[1]
+@click.option("--config", metavar="FILE", help="Settings file of a master, to read the URL from [metadata].")
+@click.option("--url", metavar="URL", help="For example mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE.")
+@click.option("--check", is_flag=True, help="Only show the version, and exit with 1 if a migration is needed.")
 @click.option(
     "--to",
     default="head",
@@ -42,7 +37,7 @@ def metadata() -> None:
     help="Version to migrate to. base: remove all tables.",
 )
 @click.option("--sql", is_flag=True, help="Print the SQL statements without executing them.")
-def migrate(config: str | None, url: str | None, to: str, *, sql: bool) -> None:
+def migrate(config: str | None, url: str | None, to: str, *, sql: bool, check: bool) -> int:
     """Migrate the tables to a version.
 
     \b
@@ -52,26 +47,20 @@ def migrate(config: str | None, url: str | None, to: str, *, sql: bool) -> None:
     only_on_linux()
     from tiflow.meta import schema
 
+    if check:
+        return _check(config, url)
     with _engine(config, url) as engine:
         if sql:
             echo(schema.sql(engine, to).removesuffix("\n"), indent=0)
-            return
+            return 0
         before = schema.migrate(engine, to)
         facts = {"before": before, "version": schema.current(engine)}
     if not print_data(facts):
         print_fields(facts.items())
+    return 0
 
 
-@metadata.command(local=True)
-@url_options[0]
-@url_options[1]
-def status(config: str | None, url: str | None) -> int:
-    """Show the version, cluster id and revision of the database. The exit code is 1 if it needs a migration.
-
-    \b
-    Example: tiflow metadata status --config master.toml
-    """
-    only_on_linux()
+def _check(config: str | None, url: str | None) -> int:
     from tiflow.meta import schema
     from tiflow.meta.tables import shown
     from tiflow.meta.writer import read_projection
@@ -89,6 +78,10 @@ def status(config: str | None, url: str | None) -> int:
     if not print_data(facts):
         print_fields((name.replace("_", " "), value) for name, value in facts.items())
     return 0 if version == newest else 1
+
+
+
+
 
 
 @contextmanager

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.base.terminal import known_size, size
-from tiflow.cli.admin.backup import backup, restore
 from tiflow.cli.admin.raft_log import log
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
@@ -46,7 +45,7 @@ def status() -> int:
     from tiflow.rpc.status import reason
     from tiflow.views.overview import RaftHealth
 
-    masters = connect().raft_status()
+    masters = connect().admin.raft_status()
     trouble, warnings = diagnose(masters), tuple(master_warnings(masters))
     if not print_data(RaftHealth(not trouble, trouble, warnings, masters), [one.name for one in masters]):
         print_masters(masters)
@@ -73,7 +72,7 @@ def transfer(to: str) -> None:
     Example, before the leader's machine is shut down:
       tiflow raft transfer
     """
-    leader = connect().transfer_leadership(to)
+    leader = connect().admin.transfer_leadership(to)
     if not print_data({"leader": leader}):
         echo(f"{leader} is the leader")
 
@@ -85,13 +84,11 @@ def snapshot() -> None:
     \b
     Example: tiflow raft snapshot
     """
-    indexes = connect().raft_snapshot()
+    indexes = connect().admin.raft_snapshot()
     if not print_data(indexes):
         print_table(("MASTER", "SNAPSHOT INDEX"), list(indexes.items()))
 
 
-raft.add_command(backup)
-raft.add_command(restore)
 raft.add_command(log)
 
 

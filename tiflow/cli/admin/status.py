@@ -8,34 +8,44 @@ from typing import TYPE_CHECKING
 
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.marks import echo_parts, has_symbols, mark
+from tiflow.base.terminal import size
+from tiflow.cli.admin.raft import print_masters
+from tiflow.cli.common.options import given
+from tiflow.cli.common.output import echo_parts, mark, print_fields
+from tiflow.cli.job.listing import print_jobs
 from tiflow.cli.common.outage import known_at_ms
 from tiflow.cli.common.output import echo, is_live, is_wide, iso_time, print_data, span, when
 from tiflow.views.health import leader_of, role_of
+from tiflow.views.records import ENDED
+from tiflow.views.upgrade import pending_upgrade
 
 if TYPE_CHECKING:
     from tiflow.views.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
 
 ALERTS_MAX = 6  #: so that the output fits 24 lines
 JOINED_MAX = 5
-BARS, CHART_COLUMNS = "▁▂▃▄▅▆▇█", 15
+WATCHED_JOBS_MAX = 10
 JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", "canceled", "succeeded")
 
 
 @command(reads=True)
 def status() -> int:
-    """Show what is wrong and what to type next; then masters, executors, jobs and throughput.
+    """Show the state of the cluster, and what needs attention.
 
-    Without a leader, it shows the last known state of a master. The exit code is 1 if the cluster cannot schedule,
-    and 7 if no master answers. Warnings, such as failed jobs, do not change it. `-o name` prints the topics of the
-    alerts.
+    Each alert comes with the command to run next. --watch also lists the jobs that have not ended. `-o wide` adds
+    all alerts, the details of the masters, the archive, the metadata database and backups. `-o name` prints the
+    topics of the alerts.
+
+    Without a leader, this shows the last known state of a master. The exit code is 1 if the cluster cannot schedule,
+    and 7 if no master answers. Warnings, such as failed jobs, do not change it.
 
     \b
     Examples:
       tiflow status
       tiflow status --watch
+      tiflow status -o wide
     """
-    overview = connect().overview()
+    overview = connect().admin.overview()
     levels = {alert.level for alert in overview.alerts}
     if not print_data(overview, dict.fromkeys(alert.topic for alert in overview.alerts)):
         if "critical" in levels:
@@ -50,6 +60,10 @@ def status() -> int:
         if overview.open_join is not None:
             _show_joining(overview.open_join)
         _show_work(overview)
+        if is_wide():
+            _show_storage(overview)
+        if given().watch and not overview.stale:
+            _show_active_jobs()
     return 1 if "critical" in levels else 0
 
 
@@ -64,14 +78,13 @@ def _show_alerts(alerts: Sequence["Alert"]) -> None:
     if shown:
         echo()
     for alert in (alerts[at] for at in shown):
-        what, colon, why = alert.text.partition(": ")
-        text = f"{what} ({when(alert.at_ms)}){colon}{why}" if alert.at_ms else alert.text
         lines_max = None if is_wide() or alert.level == "critical" else 2
-        first, *rest = textwrap.wrap(text, width, max_lines=lines_max, break_on_hyphens=False)
+        first, *rest = textwrap.wrap(alert.text, width, max_lines=lines_max, break_on_hyphens=False)
         echo_parts(mark(alert.level), first)
         for line in rest:
             echo_parts("  ", line)
-        echo_parts("    ", (alert.command, "bold"))
+        since = f"  # {when(alert.at_ms)}" if alert.at_ms else ""
+        echo_parts("    ", (alert.command, "bold"), since)
     if hidden := len(alerts) - len(shown):
         echo_parts(f"  and {hidden} more: ", ("tiflow status -o wide", "bold"))
 
@@ -137,19 +150,55 @@ def _show_throughput(work: "Throughput", now_ms: int) -> None:
         return
     recent = ended[-2:]  # the last period is still going on
     rate = sum(recent) * 1_000 / max(1_000, (len(recent) - 1) * work.period_ms + now_ms % work.period_ms)
-    _field("Throughput", f"{rate:,.{0 if rate >= 10 or not rate else 2}f} tasks/s  ", (_chart(ended), "info"))
+    _field("Throughput", f"{rate:,.{0 if rate >= 10 or not rate else 2}f} tasks/s")
     text = f"{sum(ended):,} attempts ended, {sum(filter(None, work.failed)):,} failed"
     if work.wait_p95_ms is not None:
         text += f"; 95% waited at most {span(work.wait_p95_ms / 1_000)}"
     _field(f"Last {max(1, round(len(ended) * work.period_ms / 60_000))} min", text)
 
 
-def _chart(counts: Sequence[int]) -> str:
-    if not has_symbols() or not any(counts):
+
+
+def _show_storage(overview: "ClusterOverview") -> None:
+    echo()
+    print_masters(overview.masters)
+    if overview.stale:
+        return
+    storage = overview.metadata
+    archive = [f"{size(storage.archive_bytes)} of {size(storage.archive_bytes_max)}"]
+    archive += [f"{one.name} is still copying {one.missing} items" for one in overview.masters if one.missing]
+    database = "no database"
+    if storage.url:
+        database = f"{storage.state}, at revision {storage.revision}, {storage.behind} changes behind"
+    echo()
+    print_fields(
+        [
+            ("cluster", next((one.cluster_id for one in overview.masters if one.cluster_id), "")),
+            ("revision", f"{overview.revision} (format {overview.format})"),
+            ("upgrade", _automatic_upgrade(overview)),
+            ("new masters", ", ".join(overview.hold.new_masters) if overview.hold else ""),
+            ("archive", "; ".join(archive)),
+            ("metadata", database),
+            ("database", storage.url),
+            ("error", storage.error),
+            ("note", storage.note),
+            ("last backup", when(storage.backup_at_ms) if storage.backup_at_ms else ""),
+        ]
+    )
+
+
+def _automatic_upgrade(overview: "ClusterOverview") -> str:
+    upgrade = pending_upgrade(overview.format or 0, overview.masters)
+    if upgrade is None or upgrade.finalize_in_ms is None:
         return ""
-    step = -(-len(counts) // CHART_COLUMNS)
-    sums = [sum(counts[at : at + step]) for at in range(0, len(counts), step)]
-    return "".join(BARS[-(-count * (len(BARS) - 1) // max(sums))] for count in sums)
+    return f"run `tiflow cluster finalize-upgrade`, or wait {span(upgrade.finalize_in_ms / 1_000)}"
+
+
+def _show_active_jobs() -> None:
+    active = [state for state in JOB_STATES if state not in ENDED]
+    if jobs := connect().jobs(state=active, limit=WATCHED_JOBS_MAX):
+        echo()
+        print_jobs(jobs)
 
 
 def _counts(counts: Mapping[str, int]) -> str:

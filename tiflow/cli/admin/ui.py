@@ -38,8 +38,8 @@ def ui(job_id: str, no_browser: bool, show_token: bool) -> None:
 
     if job_id:
         with suppress(Unavailable):  # the dashboard also works without a leader
-            connect(CHECK_S).get(job_id)
-    found = connect().dashboard(job_id, with_token=True)
+            connect(CHECK_S).job(job_id)
+    found = connect().admin.dashboard(job_id, with_token=True)
     shown = found if show_token else replace(found, login_url="")
     if print_data(shown, [shown.login_url or shown.url]):
         return

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -10,21 +10,56 @@ from tiflow.base.startup import importing
 from tiflow.base.systems import require_linux
 from tiflow.cli.common.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, STALE, WATCH, given
 
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
 #: commands of other tools, and ours for the same purpose
 _HABITS = {
     **dict.fromkeys(("status", "describe", "show", "inspect"), "get"),
     **dict.fromkeys(("stop", "kill"), "cancel"),
     **dict.fromkeys(("rm", "remove"), "delete"),
     "ls": "list",
-    "logs": "log",
     "log": "logs",
+}
+#: commands that users may expect, and the command lines that do the same
+_ELSEWHERE = {
+    **dict.fromkeys(("run", "submit", "job start"), "job run"),
+    **dict.fromkeys(("job explain", "job errors", "job steps", "job checkpoints"), "job get"),
+    **dict.fromkeys(("job events", "job story"), "job history"),
+    **dict.fromkeys(("schedule create", "schedule update"), "deploy FILE"),
+    **dict.fromkeys(("schedule next", "schedule runs"), "schedule get"),
+    **dict.fromkeys(("config view", "config current-context"), "config list"),
+    **dict.fromkeys(("ps", "jobs"), "job list"),
+    "logs": "job logs",
+    "top": "status --watch",
+    "version": "--version",
+    "completion": "--completion SHELL",
+    "job submit": "job run --detach",
+    "job clone": "job run --from ID",
+    "job attempts": "job history ID --task N",
+    "job timeline": "job history ID --chart",
+    "job restart": "job retry",
+    "job ask": "job signal",
+    "cluster status": "status -o wide",
+    "raft backup": "cluster backup --offline",
+    "raft restore": "cluster restore",
+    "executor tasks": "executor get",
+    "executor log": "executor get NAME --log",
+    "executor undrain": "executor drain --undo",
+    "executor token": "token create NAME --role executor",
+    "token generate": "token create --offline",
+    "project get": "project list",
+    "metadata status": "metadata migrate --check",
 }
 PROJECT_HINT = "write PROJECT:ID for a job or schedule of another project, or set TIFLOW_PROJECT"
 
 
 class Command(click.Command):
-    """A command. One that only `reads` has --watch, and with `stale` also --stale. For one that `follows` changes by
-    itself, --watch means --follow. A `local` one needs no cluster."""
+    """A command with the common options.
+
+    A command that only `reads` has --watch, and with `stale` also --stale. If it `follows` changes by itself, --watch
+    means --follow. A `local` command needs no cluster, and has no connection options.
+    """
 
     def __init__(
         self,
@@ -49,7 +84,7 @@ class Command(click.Command):
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             if error.option_name == "--project" and not self.local:
-                ctx.fail(f"--project: this command does not have it; {PROJECT_HINT}")
+                ctx.fail(f"--project is not supported by this command; {PROJECT_HINT}")
             raise
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -60,16 +95,16 @@ class Command(click.Command):
             _write_options(ctx, formatter, "Connection", CONNECTION)
         elif not self.local:
             formatter.write_paragraph()
-            formatter.write_text("`tiflow --help` has --context, --master-addrs and other connection options.")
+            formatter.write_text("See `tiflow --help` for --context, --master-addrs and other connection options.")
 
     def invoke(self, ctx: click.Context) -> Any:
         options, run = given(), super().invoke
         if ctx.parent is None:  # the root only takes the options for its commands
             return run(ctx)
         if options.stale and not self.stale:
-            ctx.fail("--stale: this command does not have it")
+            ctx.fail("--stale is not supported by this command")
         if options.watch and not (self.reads or self.follows):
-            ctx.fail("--watch: this command does not have it")
+            ctx.fail("--watch is not supported by this command")
         if options.watch and self.follows:
             options.watch = False
             ctx.params |= {"follow": True} if "follow" in ctx.params else {}
@@ -97,40 +132,71 @@ class Group(click.Group):
     def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
         name = args[0]
         if not (ctx.resilient_parsing or name.startswith("-")) and self.get_command(ctx, name) is None:
-            from difflib import get_close_matches
-
-            names = self.list_commands(ctx)
-            similar = _HABITS[name] if _HABITS.get(name) in names else " or ".join(get_close_matches(name, names, 2))
-            ctx.fail(f"No such command {name!r}" + (f" (did you mean {similar}?)" if similar else ""))
+            message = f"No such command {name!r}"
+            if suggestion := self._suggest(ctx, name):
+                message += f" (did you mean {suggestion}?)"
+            ctx.fail(message)
         return super().resolve_command(ctx, args)
+
+    def _suggest(self, ctx: click.Context, name: str) -> str:
+        from difflib import get_close_matches
+
+        path = name if ctx.parent is None else f"{ctx.info_name} {name}"
+        if path in _ELSEWHERE:
+            return f"`tiflow {_ELSEWHERE[path]}`"
+        names = self.list_commands(ctx)
+        if _HABITS.get(name) in names:
+            return _HABITS[name]
+        return " or ".join(get_close_matches(name, names, 2))
 
 
 class LazyGroup(Group):
-    """A group that imports a command when it is used. `paths`: MODULE:NAME of each command, in the order of the
-    help."""
+    """A group that imports a command only when it is used, and lists its commands by purpose.
 
-    def __init__(self, *args: Any, paths: dict[str, str], **settings: Any) -> None:
+    `sections` has the commands for each title of the help: MODULE:NAME below `tiflow.cli`, and a summary.
+    """
+
+    def __init__(self, *args: Any, sections: dict[str, dict[str, tuple[str, str]]], **settings: Any) -> None:
         super().__init__(*args, **settings)
-        self._paths = paths
+        self._sections = sections
+        self.paths = {name: path for section in sections.values() for name, (path, _) in section.items()}
+
+    def summaries(self) -> dict[str, dict[str, str]]:
+        """Return one line of help for each command, by section."""
+        return {
+            title: {name: summary for name, (_, summary) in section.items()}
+            for title, section in self._sections.items()
+        }
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(self._paths)
+        return list(self.paths)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in self._paths:
+        if cmd_name not in self.paths:
             return None
-        module, _, name = self._paths[cmd_name].partition(":")
+        module, _, name = self.paths[cmd_name].partition(":")
         with importing():
-            found: click.Command = getattr(import_module(module), name)
+            found: click.Command = getattr(import_module(f"tiflow.cli.{module}"), name)
         return found
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, self.paths))
+        for title, section in self.summaries().items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in section.items()])
 
-class CommandGroup(Group, Command):
-    """A group that also has the options of a command."""
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list["CompletionItem"]:
+        from click.shell_completion import CompletionItem
 
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        self.format_commands(ctx, formatter)
-        Command.format_options(self, ctx, formatter)
+        found = [
+            CompletionItem(name, help=summary)
+            for section in self.summaries().values()
+            for name, summary in section.items()
+            if name.startswith(incomplete)
+        ]
+        return found + click.Command.shell_complete(self, ctx, incomplete)
+
+
 
 
 def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], Command]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tiflow.cli.common.names import PROJECT
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -22,6 +23,9 @@ _set_option = click.option(
     help="Override a key of the job file: attempts=5, env.MODE=fast, group.NAME.count=2. "
     "VALUE is TOML, or else a string. May be repeated.",
 )
+project_option = click.option(
+    "--project", default="", type=PROJECT, metavar="NAME", help="Default: from the job, the context or the token."
+)
 _ITEMS = ("items", "items-glob", "items-file")
 _PART = r'"[^"]+"|[^\s."=]+'
 
@@ -34,15 +38,15 @@ def set_options(command: Callable[..., Any]) -> Any:
         metavar="TARGET",
         help="If the job fails, notify a URL or secret:PROJECT/NAME, or run a job file or '[\"COMMAND\"]'.",
     )
-    @click.option("--on-success", metavar="TARGET", help="The same if the job finishes.")
+    @click.option("--on-success", metavar="TARGET", help="The same if the job succeeds.")
     @_set_option
     @wraps(command)
-    def with_sets(sets: tuple[str, ...], on_failure: str | None, on_success: str | None, **others: Any) -> Any:
+    def wrapper(sets: tuple[str, ...], on_failure: str | None, on_success: str | None, **others: Any) -> Any:
         targets = {"on-failure": on_failure, "on-success": on_success}
         more = (f"{key}={_target(text)}" for key, text in targets.items() if text is not None)
         return command(sets=(*sets, *more), **others)
 
-    return with_sets
+    return wrapper
 
 
 def _target(text: str) -> str:
@@ -52,22 +56,35 @@ def _target(text: str) -> str:
 
 
 def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -> "tuple[JobSpec, str]":
-    """Read a job file, and apply --id, --project and --set. Items in other files are not read.
+    """Read a job file, and apply --id, --project and --set. See `parse`."""
+    return parse(read(file, sets), file, id, project)
+
+
+def read(file: str, sets: Iterable[str]) -> dict[str, Any]:
+    """Return the keys of a job file with --set applied. Raises InvalidArgument."""
+    from tiflow.base.toml import read_toml
+
+    return with_sets(read_toml(file, "job file"), sets)
+
+
+def with_sets(tree: dict[str, Any], sets: Iterable[str]) -> dict[str, Any]:
+    for setting in sets:
+        _apply(tree, setting)
+    return tree
+
+
+def parse(tree: dict[str, Any], file: str, id: str, project: str) -> "tuple[JobSpec, str]":
+    """Convert the keys of a job file. Items in other files are not read. Raises InvalidArgument.
 
     Return the job, and the project that was named for it, or "": a JobSpec cannot tell "default" from none.
-    Raises InvalidArgument.
     """
     from pathlib import Path
 
-    from tiflow.base.toml import read_toml
     from tiflow.spec.job_file import parse_job
 
-    tree = read_toml(file, "job file")
-    for setting in (sets := tuple(sets)):
-        _apply(tree, setting)
     if project:
         tree["project"] = project
-    spec = parse_job(tree, f"{file} with --set" if sets else file, Path(file).parent.resolve(), id)
+    spec = parse_job(tree, file, Path(file).parent.resolve(), id)
     return spec, spec.project if "project" in tree else ""
 
 

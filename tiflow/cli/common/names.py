@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.cli.common.connection import connect
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
@@ -36,28 +37,25 @@ class Name(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.
 
 def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
     """Return names with their states; of jobs, only the newest ones that contain `start`."""
-    from tiflow.cli.common.connection import connect
-    from tiflow.client.contexts import context_names
-
-    if kind == "context":
-        return ((name, "") for name in context_names())
     client = connect(TIMEOUT_S)
     match kind:
         case "job":
-            return ((one.id, one.state) for one in client.list(search=start))
+            return ((one.id, one.state) for one in client.jobs(search=start))
         case "schedule":
             return ((one.name, "paused" if one.paused else "active") for one in client.schedules.list())
         case "project":
             return ((one.name, "") for one in client.projects.list())
         case "executor":
-            return ((one.name, one.state) for one in sorted(client.executors(), key=lambda one: one.incarnation))
+            return ((one.name, one.state) for one in sorted(client.admin.executors(), key=lambda one: one.incarnation))
         case "master":
-            return ((one.name, one.role) for one in client.raft_status())
+            return ((one.name, one.role) for one in client.admin.raft_status())
         case "token":
             return ((one.id, one.name) for one in client.tokens.list() if one.state == "valid")
         case _:
             return ((one.name, "") for one in client.secrets.list())
 
 
+
+
 JOB, SCHEDULE, PROJECT, EXECUTOR = Name("job"), Name("schedule"), Name("project"), Name("executor")
-MASTER, TOKEN, SECRET, CONTEXT = Name("master"), Name("token"), Name("secret"), Name("context")
+MASTER, TOKEN, SECRET = Name("master"), Name("token"), Name("secret")

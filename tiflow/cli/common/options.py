@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from tiflow.cli.common.names import CONTEXT
+from tiflow.errors import TiflowError
 
 FORMATS = ("table", "wide", "json", "jsonl", "yaml", "name")
 
@@ -47,6 +47,33 @@ def _option(field: str, *names: str, means: str = "", **settings: Any) -> click.
     return click.Option(names, expose_value=False, callback=store, **settings)
 
 
+def complete_context(context: click.Context, option: click.Parameter, start: str) -> list[str]:
+    """Return the names of the saved contexts for the shell."""
+    from tiflow.client.contexts import context_names
+
+    try:
+        return [name for name in context_names() if name.startswith(start)]
+    except (TiflowError, OSError):
+        return []
+
+
+class Duration(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.5
+    """A time such as 90, 30s or 2h, which is converted to seconds."""
+
+    name = "DURATION"
+
+    def __init__(self, minimum_ms: int = 0, maximum_ms: int = 3_650 * 86_400_000) -> None:
+        self._limits_ms = minimum_ms, maximum_ms
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        from tiflow.base.values import parse_duration_ms
+
+        assert param is not None
+        if value.replace(".", "", 1).isdecimal():
+            value += "s"
+        return parse_duration_ms(value, param.opts[-1], *self._limits_ms) / 1_000
+
+
 class _Format(click.Choice):  # type: ignore[type-arg]
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return super().convert(value.removeprefix("="), param, ctx)  # -o=json
@@ -71,7 +98,7 @@ FOLLOW = _option("watch", "-w", "--watch", is_flag=True, help="Keep showing what
 STALE = _option("stale", "--stale", is_flag=True, help="Without a leader, show the last known state of a master.")
 LONG_FORMAT = _option("format", "--output", type=_Format(FORMATS), hidden=True)  #: as in kubectl
 CONNECTION = (
-    _option("context", "--context", type=CONTEXT, metavar="NAME", help="Cluster to use. See `tiflow config --help`."),
+    _option("context", "--context", shell_complete=complete_context, metavar="NAME", help="Cluster to use. See `tiflow config --help`."),
     _option(
         "master_addrs",
         "--master-addrs",
@@ -85,3 +112,6 @@ CONNECTION = (
 )
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
+timeout_option = click.option(
+    "--timeout", "timeout_s", type=Duration(), help="Maximum time to wait, such as 90s or 10m. Default: unlimited."
+)

@@ -41,7 +41,7 @@ def explain_outages(client: "Client", has_stale: bool) -> None:
 
 def allow_stale(client: "Client") -> None:
     """If there is no leader, let one master answer the reads of this command, and warn. Raises Unavailable."""
-    overview, masters = client.overview(), client._masters
+    overview, masters = client.admin.overview(), client._masters
     masters.stale_address, given().is_stale = masters.preferred if overview.stale else "", overview.stale
     if overview.stale:
         if not (at_ms := known_at_ms(overview)):

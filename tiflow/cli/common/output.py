@@ -13,11 +13,18 @@ from typing import Any, TextIO
 import click
 
 from tiflow.base.terminal import span as span
-from tiflow.cli.common.cells import cut
 from tiflow.cli.common.options import given
 from tiflow.errors import escape
 
 BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
+DRAWN_CELLS_MAX = 1_200  #: larger tables are plain text, because rich takes a second for 5,000 cells
+#: the symbol of each level, the same in ASCII, and its color
+_LEVELS = {
+    "ok": ("●", "+", "green"),
+    "info": ("○", "-", "cyan"),
+    "warning": ("▲", "!", "yellow"),
+    "critical": ("✖", "x", "red"),
+}
 
 
 def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
@@ -29,10 +36,32 @@ def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int =
     click.echo(click.style(text, bold=True) if bold else text, err=err)  # noqa: TID251
 
 
+def echo_parts(*parts: str | tuple[str, str]) -> None:
+    """Print one line like `echo`. A part with a style, which is "bold" or a level, is highlighted on a terminal."""
+    line = ""
+    for part in parts:
+        text, style = (part, "") if isinstance(part, str) else part
+        text = escape(text, keep="\t")
+        if style and is_live() and not os.environ.get("NO_COLOR"):
+            text = click.style(text, bold=True) if style == "bold" else click.style(text, _LEVELS[style][2])
+        line += text
+    click.echo(line.rstrip())  # noqa: TID251
+
+
+def mark(level: str) -> tuple[str, str]:
+    """Return the symbol of a level as a part for `echo_parts`. Levels differ in shape as well as in color."""
+    symbol, ascii_symbol, _ = _LEVELS[level]
+    if is_live() and (sys.stdout.encoding or "utf").lower().startswith("utf"):
+        return f"{symbol} ", level
+    return f"{ascii_symbol} ", level
+
+
 def note(text: str) -> None:
     """Print a hint or a sign of progress on stderr, except with --quiet."""
     if not given().quiet:
         echo(text, err=True)
+
+
 
 
 def print_error(error: object) -> None:
@@ -72,10 +101,6 @@ def is_live() -> bool:
     return sys.stdout.isatty() and not shows_data()
 
 
-def terminal_size() -> os.terminal_size:
-    import shutil
-
-    return shutil.get_terminal_size()
 
 
 def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
@@ -156,24 +181,27 @@ def byte_printer(stream: TextIO) -> Callable[[bytes], None]:
 
 def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: Collection[str] = ()) -> None:
     """Print aligned columns, with numbers on the right. There are no frames, so that `grep` and `awk` work.
-    `wide`: the headers of the columns that only `-o wide` shows. Without it, lines are cut to the terminal."""
+
+    `wide` names the columns that only `-o wide` shows. Without `-o wide`, a table is fitted to the terminal.
+    """
     shown = [column for column, header in enumerate(headers) if is_wide() or header not in wide]
     headers = [headers[column] for column in shown]
     table = [[escape(str(row[column])) for column in shown] for row in rows]
-    widths = [max(len(cell) for cell in column) for column in zip(headers, *table, strict=True)]
-    right = [
-        any(map(_is_number, column)) and all(map(_is_number_or_none, column)) for column in zip(*table, strict=True)
-    ]
-    right = right or [False] * len(headers)
-    columns = terminal_size().columns if is_live() and not is_wide() else 0
+    columns = list(zip(headers, *table, strict=True))
+    right = [_is_numeric(column[1:]) for column in columns]
+    if is_live() and not is_wide() and len(table) * len(headers) <= DRAWN_CELLS_MAX:
+        from tiflow.cli.common.terminal import draw_table
+
+        draw_table(headers, table, right, titled=not given().no_headers)
+        return
+    widths = [max(map(len, column)) for column in columns]
 
     def line(cells: Sequence[str]) -> str:
         aligned = [
             cell.rjust(width) if numeric else cell.ljust(width)
             for cell, width, numeric in zip(cells, widths, right, strict=True)
         ]
-        text = "  ".join(aligned).rstrip()
-        return cut(text, columns) if columns else text
+        return "  ".join(aligned).rstrip()
 
     if not given().no_headers:
         echo(line(headers), bold=True)
@@ -181,20 +209,29 @@ def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: 
         echo("\n".join(map(line, table)), indent=0)
 
 
-def _is_number(cell: str) -> bool:
-    return cell.isdigit()
+def _is_numeric(cells: Sequence[str]) -> bool:
+    values = set(cells) - {"", "-"}
+    return bool(values) and all(value.isdigit() for value in values)
 
 
-def _is_number_or_none(cell: str) -> bool:
-    return cell.isdigit() or cell in ("", "-")
+def plural(count: int, noun: str) -> str:
+    """Format a count with its noun, for example `1 job` or `1,200 jobs`."""
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+
+
 
 
 def print_fields(fields: Iterable[tuple[str, object]]) -> None:
     """Print `name: value` lines with aligned values. Empty values are left out."""
     known = [(name, value) for name, value in fields if value not in (None, "")]
-    width = max(len(name) for name, _ in known) + 1
+    width = max(len(name) for name, _ in known) + 2
     for name, value in known:
-        echo(f"{name + ':':<{width}} {value}", indent=width + 1)
+        first, *rest = str(value).split("\n")
+        echo_parts((f"{name}:".ljust(width), "bold"), first)
+        for line in rest:
+            echo_parts(" " * width, line)
 
 
 def when(at_ms: int | None) -> str:

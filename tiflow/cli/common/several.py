@@ -19,35 +19,8 @@ class Deleted(Struct, frozen=True):
     deleted: bool = True
 
 
-class Named(Struct, Generic[T], frozen=True):
-    """The data for one of several names, if it does not contain that name."""
-
-    name: str
-    value: T
 
 
-def for_each_titled(
-    kind: str,
-    names: Sequence[str],
-    call: Callable[[str], T],
-    show: Callable[[str, T], None],
-    lines: Callable[[T], Iterable[object]] = lambda _: (),
-) -> int:
-    """Like `for_each`, for values that do not say whose they are. If there are several names, each value gets a
-    title, or is `Named`. `lines` returns its lines of `-o name`."""
-    if len(names) == 1:
-        if not print_data(value := call(names[0]), lines(value)):
-            show(names[0], value)
-        return 0
-    shown = count()
-
-    def titled(one: Named[T]) -> None:
-        if next(shown):
-            echo()
-        echo(f"{kind} {one.name}:", bold=True)
-        show(one.name, one.value)
-
-    return for_each(names, lambda name: Named(name, call(name)), titled, lines=lambda one: lines(one.value))
 
 
 def for_each(
@@ -56,11 +29,14 @@ def for_each(
     show: Callable[[T], None],
     *,
     as_list: bool = False,
-    lines: Callable[[T], Iterable[object]] | None = None,
+    spaced: bool = False,
 ) -> int:
-    """Call `call` once for each name, and `show` its value or print all values as data: as a list if several names
-    were given, or with `as_list`. Return the exit code of the first error, after trying the other names. Raises the
-    errors that the other names would have, too."""
+    """Call `call` once for each name, and `show` its value, or print all values as data.
+
+    The data is a list if several names were given, or with `as_list`. `spaced` puts an empty line between the values
+    that are shown. After an error, the other names are still tried, and the exit code of the first error is
+    returned. An error that all names would run into is raised.
+    """
     names = list(names)
     values, code, is_list = [], 0, as_list or len(names) != 1
     left = list(dict.fromkeys(names))[::-1]
@@ -79,9 +55,11 @@ def for_each(
                 code = code or error.exit_code
             else:
                 if not shows_data():
+                    if spaced and len(values) > 1:
+                        echo()
                     show(values[-1])
         is_complete = not code
     finally:
         if values or (is_list and is_complete):  # an empty list would say that there are none
-            print_data(values if is_list else values[0], chain(*map(lines, values)) if lines else None)
+            print_data(values if is_list else values[0])
     return code

@@ -3,57 +3,81 @@
 import io
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
-from typing import NoReturn
+from typing import NamedTuple
 
 import click
 
-from tiflow.cli.common.cells import cut, width_of, wrap
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import end_with_reader, is_live, local_time, print_error, span, terminal_size
+from tiflow.cli.common.output import end_with_reader, is_live, print_error, span
 from tiflow.errors import Throttled, Unavailable
 
 PERIOD_S = 1.0
-_HOME, _CLEAR_LINE, _CLEAR_BELOW, _NO_WRAP, _WRAP = "\x1b[H", "\x1b[K", "\x1b[J", "\x1b[?7l", "\x1b[?7h"
+_SEPARATORS = {"table": "\n", "wide": "\n", "yaml": "---\n"}
 
 
-def watch(run: Callable[[], object]) -> NoReturn:
-    """Redraw the output of `run` on a terminal; elsewhere, print it whenever it changes. An outage is shown, and
-    ends the command only if no master has ever answered. Raises the other errors of `run`."""
-    previous: tuple[str, str] | None = None
-    last, last_s = "", 0.0  #: the last whole output, and its time
-    context, redraws = click.get_current_context(), is_live()
-    context.color = redraws or None
+class _Frame(NamedTuple):
+    out: str | None  #: None during an outage
+    err: str
+
+
+def watch(run: Callable[[], object]) -> None:
+    """Redraw the output of `run` on a terminal; elsewhere, print it whenever it changes.
+
+    An outage is shown, and ends the command only if no master has ever answered. Other errors of `run` are raised.
+    """
     end_with_reader()
+    if is_live():
+        click.get_current_context().color = True
+        _redraw(_frames(run))
+        return
+    previous = None
+    for frame in _frames(run):
+        if frame == previous:
+            continue
+        if previous and frame.out:
+            print(_SEPARATORS.get(given().format, ""), end="")
+        print(frame.out or "", end="", flush=True)
+        print(frame.err, end="", file=sys.stderr, flush=True)
+        previous = frame
+
+
+def _frames(run: Callable[[], object]) -> Iterator[_Frame]:
+    has_answered = False
     while True:
-        out = _Capture(redraws)
-        err = out if redraws else _Capture(False)
-        try:
-            with redirect_stdout(out), redirect_stderr(err):
+        out, err = _Capture(is_live()), io.StringIO()
+        with redirect_stdout(out), redirect_stderr(err):
+            try:
                 run()
-            current = out.getvalue(), err.getvalue()
-            last, last_s = current[0], time.monotonic()
-        except (Unavailable, Throttled) as error:  # without what it has printed so far, which is incomplete
-            if previous is None:
-                raise
-            with redirect_stderr(err := _Capture(False)):
+                has_answered = True
+                text = out.getvalue()
+            except (Unavailable, Throttled) as error:
+                if not has_answered:
+                    raise
                 print_error(error)
-            banner = "\n".join(wrap(err.getvalue(), terminal_size().columns))
-            kept = f"{banner}\nThis view is {span(round(time.monotonic() - last_s))} old:\n{last}"
-            current = kept * redraws, err.getvalue()
-        if redraws:
-            _draw(f"{context.command_path}, {local_time(int(time.time()) * 1_000)}; Ctrl-C ends it", current[0])
-        elif current != previous:
-            between = (
-                {"table": "\n", "wide": "\n", "yaml": "---\n"}.get(given().format, "")
-                if previous and current[0]
-                else ""
-            )
-            print(between + current[0], end="", flush=True)
-            print(current[1], end="", file=sys.stderr, flush=True)
-        previous = current
+                text = None  # what it has printed so far is incomplete
+        yield _Frame(text, err.getvalue())
         time.sleep(PERIOD_S)
+
+
+def _redraw(frames: Iterator[_Frame]) -> None:
+    from rich.console import Console, Group
+    from rich.live import Live
+    from rich.text import Text
+
+    title = f"{click.get_current_context().command_path} (press Ctrl-C to quit)"
+    view, viewed_at_s = Text(), 0.0
+    with Live(console=Console(file=sys.stdout), auto_refresh=False, redirect_stdout=False) as live:
+        for frame in frames:
+            if frame.out is None:
+                age = span(round(time.monotonic() - viewed_at_s))
+                banner = Text(f"{frame.err}This view is {age} old:", "red")
+            else:
+                banner = Text(f"{time.strftime('%H:%M:%S')}  {title}\n", "dim")
+                view = Text.from_ansi(frame.out + frame.err)  # `output` has escaped the text of users
+                viewed_at_s = time.monotonic()
+            live.update(Group(banner, view), refresh=True)
 
 
 class _Capture(io.StringIO):
@@ -63,18 +87,3 @@ class _Capture(io.StringIO):
 
     def isatty(self) -> bool:
         return self._is_terminal
-
-
-def _fitted(line: str, width: int) -> str:
-    """A line that is cut loses its colors."""
-    plain = click.unstyle(line).expandtabs()
-    return line if width_of(plain) <= width else cut(plain, width)
-
-
-def _draw(title: str, text: str) -> None:
-    size = terminal_size()
-    lines, height = [title, "", *text.splitlines()], max(4, size.lines - 1)
-    if len(lines) > height:
-        lines[height - 1 :] = [f"… and {len(lines) - height + 1} more lines"]
-    frame = "".join(f"{_CLEAR_LINE}{_fitted(line, size.columns)}\n" for line in lines)
-    print(_HOME + _NO_WRAP + frame + _WRAP + _CLEAR_BELOW, end="", flush=True)

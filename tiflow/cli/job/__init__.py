@@ -1,44 +1,42 @@
-"""`tiflow job`: submits, watches and manages jobs."""
+"""`tiflow job`: runs, inspects and manages jobs."""
 
 import click
 
 from tiflow.cli.common.command import LazyGroup
 
 COMMANDS = {
-    "run": "tiflow.cli.job.submission:run",
-    "submit": "tiflow.cli.job.submission:submit",
-    "start": "tiflow.cli.job.durable:start",
-    "clone": "tiflow.cli.job.submission:clone",
-    "update": "tiflow.cli.job.submission:update",
-    "list": "tiflow.cli.job.listing:list_",
-    "get": "tiflow.cli.job.details:get",
-    "steps": "tiflow.cli.job.durable:steps",
-    "tasks": "tiflow.cli.job.task_list:tasks",
-    "attempts": "tiflow.cli.job.task_list:attempts",
-    "errors": "tiflow.cli.job.failures:errors",
-    "timeline": "tiflow.cli.job.timeline:timeline",
-    "explain": "tiflow.cli.job.status:explain",
-    "events": "tiflow.cli.job.status:events",
-    "story": "tiflow.cli.job.status:story",
-    "wait": "tiflow.cli.job.control:wait",
-    "signal": "tiflow.cli.job.durable:signal",
-    "cancel": "tiflow.cli.job.control:cancel",
-    "pause": "tiflow.cli.job.control:pause",
-    "resume": "tiflow.cli.job.control:resume",
-    "retry": "tiflow.cli.job.control:retry",
-    "restart": "tiflow.cli.job.control:restart",
-    "delete": "tiflow.cli.job.control:delete",
-    "results": "tiflow.cli.job.results:results",
-    "logs": "tiflow.cli.job.logs:logs",
-    "files": "tiflow.cli.job.output:files",
-    "checkpoints": "tiflow.cli.job.output:checkpoints",
-    "ask": "tiflow.cli.job.output:ask",
+    "Run": {
+        "run": ("job.run:run", "Run a job file, a deployed function or a command."),
+        "wait": ("job.control:wait", "Wait until jobs have ended."),
+        "signal": ("job.signals:signal", "Send a signal to a workflow, or a request to a long-running job."),
+    },
+    "Inspect": {
+        "list": ("job.listing:list_", "List jobs."),
+        "get": ("job.details:get", "Show the state of jobs, why they wait, and why they failed."),
+        "tasks": ("job.task_list:tasks", "List the tasks of a job."),
+        "history": ("job.history:history", "Show the events of a job, and the attempts of its tasks."),
+        "logs": ("job.logs:logs", "Print the output of tasks."),
+        "results": ("job.results:results", "Print the results of tasks."),
+        "files": ("job.files:files", "List or download the output files of tasks."),
+    },
+    "Change": {
+        "cancel": ("job.control:cancel", "Cancel jobs."),
+        "pause": ("job.control:pause", "Pause jobs."),
+        "resume": ("job.control:resume", "Resume paused jobs."),
+        "retry": ("job.control:retry", "Retry failed tasks, or restart long-running jobs."),
+        "update": ("job.run:update", "Change the settings of a long-running job."),
+        "delete": ("job.control:delete", "Delete jobs that have ended."),
+    },
 }
 
 
-@click.group(cls=LazyGroup, paths=COMMANDS)
+@click.group(cls=LazyGroup, sections=COMMANDS)
 def job() -> None:
-    """Submit, watch and manage jobs.
+    """Run, inspect and manage jobs.
 
-    A job is described by a TOML file; see examples/ and docs/job-files.md.
+    \b
+    Examples:
+      tiflow job run job.toml --id nightly
+      tiflow job get nightly
+      tiflow job logs nightly --failed
     """

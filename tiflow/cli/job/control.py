@@ -1,6 +1,7 @@
 """Commands that change the state of jobs, or wait for it."""
 
 import io
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout
@@ -11,7 +12,7 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import given
+from tiflow.cli.common.options import given, timeout_option
 from tiflow.cli.common.output import echo, print_data
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import Task, TaskType
@@ -20,6 +21,7 @@ from tiflow.cli.job.text import verdict
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
 
 if TYPE_CHECKING:
+    from tiflow.client.job import Job
     from tiflow.views.records import JobInfo
 
 CANCEL = Action("cancel", ("waiting", "running", "pausing", "paused"))
@@ -45,9 +47,11 @@ def cancel(reason: str, **options: Any) -> int:
     """
 
     def outcome(job: "JobInfo") -> str:
-        return _state(job) + "; it had ended, so nothing has changed" * (job.state in ("succeeded", "failed"))
+        if job.state in ("succeeded", "failed"):
+            return f"job {job.id} had already {job.state}, so nothing has changed"
+        return _state(job)
 
-    return select(CANCEL, **options).apply(lambda id, uid: connect().cancel(id, reason=reason, uid=uid), outcome)
+    return select(CANCEL, **options).apply(lambda job: job.cancel(reason=reason), outcome)
 
 
 @command()
@@ -64,7 +68,7 @@ def pause(reason: str, **options: Any) -> int:
       tiflow job pause nightly
       tiflow job pause --all --label db=orders --reason "database maintenance"
     """
-    return select(PAUSE, **options).apply(lambda id, uid: connect().pause(id, reason=reason, uid=uid), _state)
+    return select(PAUSE, **options).apply(lambda job: job.pause(reason=reason), _state)
 
 
 @command()
@@ -79,11 +83,10 @@ def resume(reason: str, **options: Any) -> int:
       tiflow job resume --all --label db=orders
     """
 
-    def change(id: str, uid: int) -> "JobInfo":
-        info = connect().resume(id, reason=reason, uid=uid)
+    def change(job: "Job[Any]") -> "JobInfo":
+        info = job.resume(reason=reason)
         if info.state in ("failed", "canceled"):
-            remedy = "restart" if info.long_running else "retry"
-            raise FailedPrecondition(f"job {id} is {info.state}, not paused; `tiflow job {remedy} {id}` continues it")
+            raise FailedPrecondition(f"job {job.id} is {info.state}, not paused; `tiflow job retry {job.id}` continues it")
         return info
 
     return select(RESUME, **options).apply(change, _state)
@@ -97,52 +100,39 @@ def resume(reason: str, **options: Any) -> int:
 )
 @click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
 def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> int:
-    """Retry the failed tasks of jobs that have ended.
+    """Retry the failed tasks of jobs that have ended, or restart long-running jobs.
 
-    Tasks that failed or were canceled run again as new attempts, and so do groups that were skipped because of them.
-    Tasks that succeeded keep their results. --all selects canceled jobs only with --state canceled. A durable job
-    continues at the step that has failed, with the code that it had.
+    Tasks that failed or were canceled run again, and so do the groups that were skipped because of them. Tasks that
+    succeeded keep their results. A workflow continues at the step that failed, with the same code. --all selects
+    canceled jobs only with --state canceled.
+
+    The members of a long-running job are stopped if they are running, and continue from their checkpoints. --task
+    restarts only one member.
 
     \b
     Examples:
       tiflow job retry nightly
       tiflow job retry nightly --task convert/3 --task convert/7 --wait
       tiflow job retry --all --since 2h
+      tiflow job retry mirror --task worker-3
     """
     for task in tasks:
         group = task.of(group).group
     selection, retried = select(RETRY, **options), []
 
-    def change(id: str, uid: int) -> "JobInfo":
-        info = connect().retry(id, group=group, tasks=[task.index for task in tasks], uid=uid)
-        retried.append(id)
+    def change(job: "Job[Any]") -> "JobInfo":
+        info = job.retry(group=group, tasks=[task.index for task in tasks])
+        retried.append(job)
         return info
 
     if not waits:
         return selection.apply(change, _state)
     with redirect_stdout(io.StringIO()):  # only the final states are printed
         code = selection.apply(change, _state)
-    wait_code = _wait(retried, None, selection.is_list) if retried or selection.is_list else 0
+    wait_code = _wait(retried, selection.is_list, None) if retried or selection.is_list else 0
     return code or wait_code
 
 
-@command()
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.argument("member", default="")
-def restart(job_id: str, member: str) -> None:
-    """Restart a long-running job, or one MEMBER of it, from its checkpoints.
-
-    Running members are stopped and start again. A job that has failed or was canceled continues where it was.
-    MEMBER is `master` or a worker; `tiflow job get ID` shows their names.
-
-    \b
-    Examples:
-      tiflow job restart mirror
-      tiflow job restart mirror worker-3
-    """
-    info = connect().restart(job_id, member)
-    if not print_data(info):
-        echo(f"job {info.id} is {info.state}; {member or 'all members'} restarted")
 
 
 @command()
@@ -153,37 +143,32 @@ def delete(**options: Any) -> int:
     \b
     Examples:
       tiflow job delete nightly
-      tiflow job delete --all --state finished --until 30d --dry-run
+      tiflow job delete --all --state succeeded --until 30d --dry-run
     """
     from tiflow.views.records import DeletedJob
 
-    def change(id: str, uid: int) -> DeletedJob:
-        connect().delete(id, uid=uid)
-        return DeletedJob(id)
+    def change(job: "Job[Any]") -> DeletedJob:
+        job.delete()
+        return DeletedJob(job.id)
 
     return select(DELETE, **options).apply(change, lambda job: f"deleted job {job.id}")
 
 
 @command()
 @click.argument("ids", metavar="ID...|-", nargs=-1, required=True, type=JOB)
-@click.option(
-    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time for all jobs. Default: unlimited."
-)
+@timeout_option
 def wait(ids: tuple[str, ...], timeout_s: float | None) -> int:
     """Wait until jobs have ended. The exit code is 0 if all succeeded, 8 after a timeout, otherwise 1.
 
     \b
     Examples:
-      tiflow job wait nightly --timeout 60
+      tiflow job wait nightly --timeout 10m
       tiflow job list --label batch=7 -q | tiflow job wait -
     """
     if not (found := read_ids(ids)):  # a script must not take this for a success
         raise InvalidArgument("no ids on stdin; give at least one job to wait for")
-    for id in found[1:]:
-        connect().get(id)  # report a wrong id now, and not after the jobs before it
-    if timeout_s is not None and not timeout_s >= 0:
-        raise click.BadParameter(f"{timeout_s:g} is not a number of seconds", param_hint="--timeout")
-    return _wait(found, timeout_s, ids == ("-",))
+    jobs = [connect().job(id) for id in found]  # report a wrong id now, and not after the jobs before it
+    return _wait(jobs, len(found) > 1 or ids == ("-",), timeout_s)
 
 
 class _TimedOut(TiflowError):
@@ -192,24 +177,26 @@ class _TimedOut(TiflowError):
     exit_code = OutcomeUnknown.exit_code
 
 
-def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
+def _wait(jobs: "Sequence[Job[Any]]", as_list: bool, timeout_s: float | None) -> int:
     outlast_outages(timeout_s)
-    client, began_s, states = connect(), time.monotonic(), set()
+    by_id, began_s, states = {job.id: job for job in jobs}, time.monotonic(), set()
 
     def ended(id: str) -> "JobInfo":
+        from tiflow.client.display.progress import how_far
+
+        job = by_id[id]
+        left_s = timeout_s and max(0.0, began_s + timeout_s - time.monotonic())
+        progress = not given().quiet and (sys.stderr.isatty() or job.info().long_running)
         try:
-            progress = not given().quiet and client.get(id).long_running
-            left_s = timeout_s and max(0.0, began_s + timeout_s - time.monotonic())
-            job = client.wait(id, timeout_s=left_s, progress=progress)
-        except OutcomeUnknown:
-            if not (job := client.get(id)).ended:
-                from tiflow.client.display.progress import how_far
+            info = job.wait(left_s, progress=progress)
+        except TimeoutError:
+            info = job.info()
+            if not info.ended:
+                raise _TimedOut(f"job {id} is still {info.state} after {timeout_s:g} s{how_far(info)}") from None
+        states.add(info.state)
+        return info
 
-                raise _TimedOut(f"job {id} is still {job.state} after {timeout_s:g} s{how_far(job)}") from None
-        states.add(job.state)
-        return job
-
-    code = for_each(ids, ended, lambda job: echo(verdict(job)), as_list=as_list)
+    code = for_each(by_id, ended, lambda job: echo(verdict(job)), as_list=as_list)
     return code or int(not states <= {"succeeded"})
 
 

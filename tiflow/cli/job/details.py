@@ -1,9 +1,7 @@
-"""`tiflow job get`: the state and the description of jobs."""
+"""`tiflow job get`: the state of jobs, why they wait, and why they failed."""
 
 import json
 from collections.abc import Iterator
-from contextlib import suppress
-from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,127 +11,136 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_wide, print_fields, print_table, span, when
+from tiflow.cli.common.output import echo, is_wide, note, print_fields, print_table, span, when
 from tiflow.cli.common.several import for_each
+from tiflow.cli.job.records import JobDescription
 from tiflow.cli.job.text import cell, cell_text, task_name, took
-from tiflow.errors import NotFound
 
 if TYPE_CHECKING:
-    from tiflow.cli.job.records import JobDescription
-    from tiflow.client.client import Client
-    from tiflow.views.records import FollowUpInfo, JobInfo, TaskInfo
+    from tiflow.views.attempts import ErrorGroup, JobDetails
+    from tiflow.views.records import FollowUpInfo, JobInfo
+    from tiflow.views.steps import JobSteps, StepInfo
 
-SHOWN_MEMBERS, SHOWN_STEPS = 100, 10
+SHOWN_MEMBERS, SHOWN_CHECKPOINTS, SHOWN_ERRORS, SHOWN_EXECUTORS = 100, 20, 5, 3
+LAST_STEPS, PAGE_STEPS = 20, 1_000
 
 
 @command(reads=True, stale=True)
 @click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
 @click.option("--spec", is_flag=True, help="Show the description instead, without items and with secrets masked.")
-def get(job_ids: tuple[str, ...], spec: bool) -> int:
-    """Show the state of jobs, why they wait, and their first failed task.
+@click.option(
+    "--steps-from",
+    type=click.IntRange(1, 1 << 32),
+    metavar="N",
+    help=f"Show up to {PAGE_STEPS:,} steps of a workflow, from step N on. Default: the last {LAST_STEPS}.",
+)
+def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
+    """Show the state of jobs, why they wait, and why they failed.
+
+    Failed tasks are grouped by their errors. If no executor can run a task, a table shows how many executors each
+    condition excludes. Workflows also show their steps, and long-running jobs their members and checkpoints.
 
     \b
     Examples:
       tiflow job get nightly weekly
+      tiflow job get order-42 --steps-from 1
       tiflow job get nightly --spec -o yaml
     """
-    client, shown = connect(), count()
+    if spec:
+        return for_each(job_ids, _describe, _show_spec, spaced=True)
 
-    def show(value: Any) -> None:
-        if next(shown):
-            echo()
-        if spec:
-            _show_spec(value)
-        else:
-            _show_job(client, value)
+    def read(id: str) -> "JobDetails":
+        from msgspec.structs import replace
 
-    return for_each(job_ids, lambda id: _describe(client, id) if spec else client.get(id), show)
+        info = connect().job(id).info(details=True, steps_from=steps_from or -LAST_STEPS, steps_limit=PAGE_STEPS)
+        return replace(info, spec=None)  # only --spec shows it, because that masks secrets
+
+    return for_each(job_ids, read, _show_job, spaced=True)
 
 
-def _describe(client: "Client", id: str) -> "JobDescription":
-    from tiflow.cli.job.records import JobDescription
+def _describe(id: str) -> JobDescription:
     from tiflow.spec.masking import masked, masked_config
     from tiflow.spec.update import master_of
 
-    spec = client.spec(id)
+    spec = connect().job(id).info(spec=True).spec
+    assert spec is not None
     shown = masked(spec)
     for group in shown["groups"]:
         del group["items"]  # masters do not send them, and [] would say that there are none
     return JobDescription(id, shown, masked_config(master_of(spec)) if spec.framework else None)
 
 
-def _show_spec(job: "JobDescription") -> None:
-    print_fields(_flat({**job.spec, "groups": None, "open": None, "config": job.config}))
-    for group in job.spec["groups"]:
-        echo()
-        print_fields(_flat({"group": group["name"], **group["work"], **group, "name": None, "work": None}))
-
-
-def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield dotted keys with their values. Settings that are empty or 0 are left out, unless that has a meaning."""
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{key}.")
-        elif value or prefix.startswith("config.") or (value == 0 and key in ("attempts", "retries_max", "priority")):
-            yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-
-
-def _first_failed(client: "Client", info: "JobInfo") -> "TaskInfo | None":
-    for group in [one for one in info.groups if one.failed and not (info.long_running or info.durable)][:1]:
-        with suppress(NotFound):  # a pool has dropped the group
-            return next(iter(client.tasks(info.id, group=group.name, state="failed", limit=1)), None)
-    return None
-
-
-def _failure_fields(info: "JobInfo", task: "TaskInfo") -> list[tuple[str, str]]:
-    item = f" ({cell(task.item)})" if task.item else ""
-    where = f" on {task.executor}, attempt {task.attempt}" if task.executor else ""
-    more = f"tiflow job errors {info.id}; " * (info.failed > 1)
-    return [
-        ("first failed", f"{task_name(task)}{item}{where}\n{task.reason}".strip()),
-        ("see", f"{more}tiflow job logs {info.id} --task {task_name(task)}"),
-    ]
-
-
-def _follow_up(info: "FollowUpInfo") -> str:
-    return f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
-
-
-def _show_job(client: "Client", info: "JobInfo") -> None:
+def _show_job(info: "JobDetails") -> None:
     from tiflow.views.job_status import JobStatus
 
-    failed, status = _first_failed(client, info), JobStatus.of(info)
-    print_fields(
-        [
-            ("id", info.id),
-            ("state", info.state),
-            ("type", info.type),
-            ("parent", info.parent),
-            ("project", info.project if info.project != "default" else ""),
-            ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),
-            ("data", size(info.data_bytes) if info.data_bytes else ""),
-            ("submitted", when(info.submitted_at_ms)),
-            ("started", when(info.started_at_ms)),
-            ("ended", when(info.ended_at_ms)),
-            ("took", took(info)),
-            ("status", status.summary),
-            ("progress", status.progress),
-            ("error", info.error if failed is None or info.error.strip() not in failed.reason else ""),
-            *(_failure_fields(info, failed) if failed else ()),
-            ("see", f"tiflow job logs {info.id}" * (info.durable and info.state == "failed")),
-            *(("skipped" if info.ended else "waiting", reason.removeprefix("waits ")) for reason in info.waiting),
-            ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
-            ("waiting", "unknown without a leader" * (given().is_stale and not info.ended)),
-            ("members", "unknown without a leader" * (given().is_stale and info.long_running)),
-        ]
-    )
+    status = JobStatus.of(info)
+    repeats_task = any(info.error.strip() == one.example.strip() for one in info.errors.errors)
+    fields = [
+        ("id", info.id),
+        ("state", info.state),
+        ("type", info.type),
+        ("parent", info.parent),
+        ("project", info.project if info.project != "default" else ""),
+        ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),
+        ("data", size(info.data_bytes) if info.data_bytes else ""),
+        ("submitted", when(info.submitted_at_ms)),
+        ("started", when(info.started_at_ms)),
+        ("ended", when(info.ended_at_ms)),
+        ("took", took(info)),
+        ("status", status.summary),
+        ("progress", status.progress),
+        ("error", "" if repeats_task else info.error.strip()),
+        ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
+        ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
+    ]
+    if given().is_stale and not info.ended:
+        fields.append(("waiting", "unknown without a leader"))
+    if given().is_stale and info.long_running:
+        fields.append(("members", "unknown without a leader"))
+    print_fields((name, value) for name, value in fields if value != "-")
     echo()
     if info.members:
         _show_members(info)
+    elif info.steps is not None:
+        _show_steps(info.id, info.steps)
+    else:
+        _show_groups(info)
+    _show_conditions(info)
+    _show_checkpoints(info)
+    if info.failed:
+        echo()
+        print_errors(info, err=False)
+
+
+def print_errors(info: "JobDetails", *, err: bool) -> None:
+    """Print the failed tasks of a job grouped by their errors, and the command that shows their output."""
+    if info.durable or info.long_running:  # the error of the job says more, and steps may fail harmlessly
+        if info.state == "failed":
+            note(f"to see the output: tiflow job logs {info.id}")
         return
-    if info.durable:
-        _show_steps(client, info)
-        return
+    shown = info.errors.errors if is_wide() else info.errors.errors[:SHOWN_ERRORS]
+    for one in shown:
+        example = task_name(one)
+        if one.example.strip() != one.message:
+            example += f": {one.example.strip()}"
+        echo(f"{one.count} \N{MULTIPLICATION SIGN} {one.message}, {_places(one)}\nexample: {example}", err=err)
+    if (more := info.failed - sum(one.count for one in shown)) > 0:
+        echo(f"… and {more} more; see `tiflow job tasks {info.id} --state failed`", err=err)
+    if shown:
+        note(f"to see the output: tiflow job logs {info.id} --task {task_name(shown[0])}")
+
+
+def _places(error: "ErrorGroup") -> str:
+    most = list(error.executors.items())[:SHOWN_EXECUTORS]
+    if len(most) == 1:
+        return f"on {most[0][0]}" if error.count == 1 else f"all on {most[0][0]}"
+    places = [f"{count} on {name}" for name, count in most]
+    if others := error.count - sum(count for _, count in most):
+        places.append(f"{others} on others")
+    return ", ".join(places)
+
+
+def _show_groups(info: "JobInfo") -> None:
     print_table(
         ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
         [
@@ -154,15 +161,83 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
     )
 
 
-def _show_steps(client: "Client", info: "JobInfo") -> None:
-    from tiflow.cli.job.durable import print_steps
+def _show_conditions(info: "JobInfo") -> None:
+    for reason in info.explanations:
+        if reason.executors and reason.filters and not reason.candidates:
+            echo()
+            echo(f"executors for group {reason.group}:")
+            rows = [(one.name, one.wants, one.removes, one.leaves) for one in reason.filters]
+            print_table(
+                ("CONDITION", "REQUIRED", "EXCLUDED", "REMAINING"), [("alive", "", "-", reason.executors), *rows]
+            )
 
-    page = client.steps(info.id, limit=SHOWN_STEPS)
-    if page.total > SHOWN_STEPS:
-        page = client.steps(info.id, start=page.total - SHOWN_STEPS + 1, limit=SHOWN_STEPS)
-    print_steps(page)
+
+def _show_checkpoints(info: "JobDetails") -> None:
+    shown = info.checkpoints if is_wide() else info.checkpoints[:SHOWN_CHECKPOINTS]
+    if shown:
+        echo()
+        rows = [(one.key, size(one.size_bytes), one.attempt, when(one.updated_at_ms)) for one in shown]
+        print_table(("CHECKPOINT", "SIZE", "ATTEMPT", "UPDATED"), rows)
+    if len(shown) < len(info.checkpoints):
+        echo(f"… {len(info.checkpoints)} in total; -o wide shows all")
+
+
+def _show_steps(job_id: str, page: "JobSteps") -> None:
+    print_table(
+        ("STEP", "KIND", "NAME", "STATE", "ATTEMPT", "TASK", "LINE", "BEGAN", "TOOK", "RESULT"),
+        [
+            (
+                step.number,
+                step.kind,
+                step.child or step.name or "-",
+                step.state,
+                step.attempt or "-",
+                task_name(step) if step.group else "-",
+                step.line or "-",
+                when(step.began_at_ms),
+                _step_took(step),
+                _step_result(step) if is_wide() else cell_text(_step_result(step)),
+            )
+            for step in page.steps
+        ],
+        wide=("TASK",),
+    )
     if page.total > len(page.steps):
-        echo(f"… {page.total} in total; see `tiflow job steps {info.id}`")
+        echo(f"… {page.total} steps in total; see `tiflow job get {job_id} --steps-from {page.next or 1}`")
+    if page.signals:
+        echo("signals not taken yet: " + ", ".join(f"{name} ({count})" for name, count in page.signals.items()))
+
+
+def _step_took(step: "StepInfo") -> str:
+    """A step that was recorded together with its outcome has no duration."""
+    took_ms = (step.ended_at_ms or step.began_at_ms) - step.began_at_ms
+    return span(took_ms / 1_000) if took_ms else "-"
+
+
+def _step_result(step: "StepInfo") -> str:
+    if step.due_at_ms:
+        return f"{'times out' if step.kind == 'signal' else 'ends'} {when(step.due_at_ms)}"
+    return step.error or step.preview or (f"({size(step.size_bytes)})" if step.size_bytes else "-")
+
+
+def _show_spec(job: JobDescription) -> None:
+    print_fields(_flat({**job.spec, "groups": None, "open": None, "config": job.config}))
+    for group in job.spec["groups"]:
+        echo()
+        print_fields(_flat({"group": group["name"], **group["work"], **group, "name": None, "work": None}))
+
+
+def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield dotted keys with their values. Settings that are empty or 0 are left out, unless that has a meaning."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from _flat(value, f"{prefix}{key}.")
+        elif value or prefix.startswith("config.") or (value == 0 and key in ("attempts", "retries_max", "priority")):
+            yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _follow_up(info: "FollowUpInfo") -> str:
+    return f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
 
 
 def _status_cell(status: dict[str, Any]) -> str:
@@ -189,3 +264,5 @@ def _show_members(info: "JobInfo") -> None:
     )
     if len(info.members) > SHOWN_MEMBERS:
         echo(f"… {len(info.members)} in total; --json shows all")
+
+

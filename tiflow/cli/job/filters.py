@@ -38,7 +38,7 @@ _OPTIONS = (
         "--project",
         type=PROJECT,
         metavar="NAME,...",
-        help="Only jobs of these projects; '*': all. Default: that of the context, or all.",
+        help="Only jobs of these projects; '*': all. Default: the context's project, or all.",
         **_LIST,
     ),
     click.option("--type", metavar="TYPE,...", help="Only jobs of these types, such as command or python.", **_LIST),
@@ -64,7 +64,7 @@ def filter_options(function: F) -> F:
 
 
 def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `Client.list` for the values of the options. Raises InvalidArgument."""
+    """Return the arguments of `Client.jobs` for the values of the options. Raises InvalidArgument."""
     from tiflow.base.values import parse_pairs
     from tiflow.views.job_filter import parse_states
 

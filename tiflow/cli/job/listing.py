@@ -49,7 +49,7 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
       tiflow job list --label team=search -o wide
     """
     limit, sorts = limit or sys.maxsize, sort not in (None, "submitted") or reverse
-    found = connect().list(
+    found = connect().jobs(
         limit=max(limit, SORTED_MAX) if sorts else limit, before_uid=before, **list_arguments(filters)
     )
     jobs = tuple(sorted(found, key=ORDERS[sort or "submitted"], reverse=reverse)[:limit])

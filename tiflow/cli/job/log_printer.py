@@ -1,12 +1,13 @@
 """Prints the output of one or several tasks."""
 
+import codecs
 import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from queue import Empty, Queue
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -16,13 +17,14 @@ from tiflow.cli.common.tasks import Task
 from tiflow.cli.job.records import LogRecord
 from tiflow.cli.job.task_list import PAGE, each_task, groups_of
 from tiflow.cli.job.text import task_name
+from tiflow.client.job import Job, watch
+from tiflow.client.logs import LogChunk, NoOutput
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.spec.model import MASTER_GROUP
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
-    from tiflow.client.logs import LogChunk
-    from tiflow.views.records import JobInfo, JobStory, TaskInfo
+    from tiflow.views.attempts import JobHistory
+    from tiflow.views.records import JobInfo, TaskInfo
 
 POLL_S = 1.0
 STREAMS_MAX = 100  #: attempts that are followed at the same time; a master relays 128 for each caller
@@ -30,21 +32,22 @@ LINE_BYTES_MAX = 64 << 10  #: a longer line is split if it has a prefix
 
 
 class LogPrinter:
-    """Prints from the main thread only. `read` is `Client.logs` for the job."""
+    """Prints from the main thread only. `filters` are further arguments of `Job.logs`."""
 
-    def __init__(self, read: "Callable[..., Iterator[LogChunk]]", timestamps: bool) -> None:
-        self._read, self._timestamps = read, timestamps
+    def __init__(self, job: "Job[Any]", *, names_tasks: bool = True, timestamps: bool = False, **filters: Any) -> None:
+        self._job, self._timestamps, self._filters = job, timestamps, filters
         self._write = {"stdout": byte_printer(sys.stdout), "stderr": byte_printer(sys.stderr)}
         self._as_records = given().format in ("json", "jsonl", "yaml")
-        self._names_tasks = self._has_printed = self._is_incomplete = False
+        self._names_tasks = names_tasks
+        self._has_printed = self._is_incomplete = False
 
     def print_task(self, task: Task, attempt: int, follow: bool) -> None:
+        self._names_tasks = False
         for chunk in self._chunks(task, attempt, follow):
             self._print(task, chunk)
 
     def print_tasks(self, tasks: "Iterable[TaskInfo]", attempt: int, previous: bool) -> int:
         """Print one task after the other. Return the exit code."""
-        self._names_tasks = True
         for one in tasks:
             if _newest_attempt(one) and (not previous or one.attempt > 1):
                 task = Task(one.group, one.index)
@@ -52,14 +55,14 @@ class LogPrinter:
                     self._print(task, part)
         return self._exit_code()
 
-    def print_attempts(self, client: "Client", info: "JobInfo", follow: bool) -> int:
-        """Print all attempts of a durable job in the order of their placement. Return the exit code."""
+    def print_attempts(self, info: "JobInfo", follow: bool) -> int:
+        """Print all attempts of a workflow in the order of their starts. Return the exit code."""
         printed: set[tuple[Task, int]] = set()
         while True:
-            story, newer = client.story(info.id), client.get(info.id)  # in this order, no group is too new
-            attempts = [one for one in _attempts(story) if one not in printed]
+            history, newer = self._job.history(), self._job.info()  # in this order, no group is too new
+            attempts = [one for one in _attempts(history) if one not in printed]
             groups = {group.name for group in newer.groups}
-            if not printed and (story.omitted or any(task.group not in groups for task, _ in attempts)):
+            if not printed and (history.omitted or any(task.group not in groups for task, _ in attempts)):
                 note("the job no longer lists the tasks of some early steps, so their output is missing")
             printed.update(attempts)
             for task, attempt in attempts:
@@ -68,17 +71,20 @@ class LogPrinter:
                     self._print(task, part)
             if info.ended or not follow:
                 return self._exit_code()
-            info = next(one for one in client.watch(info.id) if one.ended or one.revision != info.revision)
+            info = next(one for one in watch(self._job) if one.ended or one.revision != info.revision)
 
-    def follow_tasks(self, client: "Client", info: "JobInfo", group: str, states: Collection[str]) -> int:
-        """Print each attempt when it starts, until the job has ended. Return the exit code."""
+    def follow_tasks(self, info: "JobInfo", group: str, states: Collection[str], *, from_first: bool = False) -> int:
+        """Print each attempt when it starts, until the job has ended. Return the exit code.
+
+        `from_first` also prints the attempts that have already been retried.
+        """
         if not states and (total := sum(one.total for one in groups_of(info, group))) > PAGE:
             raise InvalidArgument(f"--all -f: follows at most {PAGE} tasks, got {total}; use --failed or --group")
-        self._names_tasks = True
         parts: Queue[tuple[Task, LogChunk | Exception | None]] = Queue(STREAMS_MAX)
         newest: dict[Task, int] = {}
         left: list[tuple[Task, int]] = []
         streams, revision, poll_at_s = 0, -1, 0.0
+        pause_s = POLL_S / 20  # a short job must not wait for a long pause
 
         def copy(task: Task, attempt: int) -> None:
             for part in self._parts(task, attempt, follow=True):
@@ -87,13 +93,14 @@ class LogPrinter:
 
         while streams or left or not info.ended or revision != info.revision:
             if time.monotonic() >= poll_at_s:
-                info = client.get(info.id)
-                for one in each_task(client, info, group, states) if info.revision != revision else ():
+                info = self._job.info()
+                for one in each_task(self._job, info, group, states) if info.revision != revision else ():
                     task, last = Task(one.group, one.index), _newest_attempt(one)
-                    first = newest.get(task, 0) + 1 if revision >= 0 and not states else max(1, last)
+                    first = newest.get(task, 0) + 1 if (from_first or revision >= 0) and not states else max(1, last)
                     left += [(task, number) for number in range(first, last + 1) if number > newest.get(task, 0)]
                     newest[task] = max(last, newest.get(task, 0))
-                revision, poll_at_s = info.revision, time.monotonic() + POLL_S
+                revision, poll_at_s = info.revision, time.monotonic() + pause_s
+                pause_s = min(POLL_S, 1.5 * pause_s)
                 if streams <= STREAMS_MAX < info.running and not states and len(left) > STREAMS_MAX:
                     note(f"{STREAMS_MAX} tasks are followed at a time; the others are printed later")
             while left and streams < STREAMS_MAX:
@@ -106,7 +113,7 @@ class LogPrinter:
                         streams -= 1
                     else:
                         self._print(task, part)
-        return self._exit_code()
+        return int(self._is_incomplete) if from_first else self._exit_code()
 
     def _parts(self, task: Task, attempt: int, follow: bool) -> "Iterator[LogChunk | Exception]":
         try:
@@ -114,16 +121,22 @@ class LogPrinter:
         except Exception as error:  # noqa: BLE001  `_print` raises it in the main thread
             yield error
 
-    def _chunks(self, task: Task, attempt: int, follow: bool) -> "Iterator[LogChunk]":
-        chunks = self._read(task.index, group=task.group, attempt=attempt, follow=follow)
-        return _whole_lines(chunks) if self._names_tasks or self._timestamps else chunks
+    def _chunks(self, task: Task, attempt: int, follow: bool) -> Iterator[LogChunk]:
+        chunks = self._job.logs(
+            task.index, group=task.group, attempt=attempt, follow=follow, timestamps=self._timestamps, **self._filters
+        )
+        if self._names_tasks or self._timestamps:
+            return _cut_at(chunks, _end_of_lines)
+        if self._as_records:
+            return _cut_at(chunks, _end_of_characters)
+        return chunks
 
     def _print(self, task: Task, part: "LogChunk | Exception") -> None:
-        if isinstance(part, NotFound) and "it wrote nothing, or its log was removed" in str(part):
+        if isinstance(part, NoOutput) and part.reason.is_empty:
             return
         if isinstance(part, NotFound | Unavailable):
             self._is_incomplete = True
-            echo(f"warning: {task_name(task)}: {str(part).rpartition(' has no output: ')[2]}", err=True)
+            echo(f"warning: {task_name(task)}: {part.reason.text if isinstance(part, NoOutput) else part}", err=True)
             return
         if isinstance(part, Exception):
             raise part
@@ -132,8 +145,9 @@ class LogPrinter:
             text = data.decode(errors="replace")
             print_record(LogRecord(part.stream, part.attempt, text, task.group, task.index, part.at_ms))
             return
-        prefix = f"[{task_name(task)}] " * self._names_tasks
-        prefix += f"{iso_time(part.at_ms) if part.at_ms else '-'} " * self._timestamps
+        prefix = f"[{task_name(task)}] " if self._names_tasks else ""
+        if self._timestamps:
+            prefix += f"{iso_time(part.at_ms) if part.at_ms else '-'} "
         if prefix:
             data = b"".join(prefix.encode() + line + b"\n" for line in data.removesuffix(b"\n").split(b"\n"))
         self._write["stderr" if part.stream == "stderr" else "stdout"](data)
@@ -144,10 +158,10 @@ class LogPrinter:
         return int(self._is_incomplete)
 
 
-def _attempts(story: "JobStory") -> dict[tuple[Task, int], None]:
-    """Return the attempts that were placed, in order. A story may have dropped the first ones of the job master."""
-    placed = [step for step in story.steps if step.executor]
-    first = next((step.attempt for step in placed if step.group == MASTER_GROUP), 2) if story.omitted else 1
+def _attempts(history: "JobHistory") -> dict[tuple[Task, int], None]:
+    """Return the attempts that were placed, in order. The history may lack the first attempts of the job master."""
+    placed = [step for step in history.tasks if step.executor]
+    first = next((step.attempt for step in placed if step.group == MASTER_GROUP), 2) if history.omitted else 1
     attempts = [(Task(MASTER_GROUP, 0), attempt) for attempt in range(1, first)]
     attempts += [(Task(step.group, index), step.attempt) for step in placed for index in range(step.start, step.stop)]
     return dict.fromkeys(attempts)
@@ -160,16 +174,30 @@ def _newest_attempt(task: "TaskInfo") -> int:
     return task.attempt or int(task.state in ("succeeded", "failed"))
 
 
-def _whole_lines(chunks: "Iterable[LogChunk]") -> "Iterator[LogChunk]":
-    """Yield chunks that end with a line, so that lines of different tasks and streams do not mix."""
+def _cut_at(chunks: Iterable[LogChunk], find_end: Callable[[bytes], int]) -> Iterator[LogChunk]:
+    """Yield chunks that end where `find_end` says. The rest of each is put before the next chunk of its stream."""
     rests: dict[str, LogChunk] = {}
     for chunk in chunks:
         data = (rests.pop(chunk.stream).data if chunk.stream in rests else b"") + chunk.data
-        end = data.rfind(b"\n") + 1
-        if len(data) - end > LINE_BYTES_MAX:
-            end = len(data)
+        end = find_end(data)
         if end:
             yield replace(chunk, data=data[:end])
         if end < len(data):
             rests[chunk.stream] = replace(chunk, data=data[end:])
     yield from rests.values()
+
+
+def _end_of_lines(data: bytes) -> int:
+    """Return the end of the last whole line, so that the lines of different tasks and streams do not mix."""
+    end = data.rfind(b"\n") + 1
+    if len(data) - end > LINE_BYTES_MAX:
+        return _end_of_characters(data)
+    return end
+
+
+def _end_of_characters(data: bytes) -> int:
+    """Return the end of the last whole UTF-8 character, which has at most four bytes."""
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    decoder.decode(data[-3:])
+    unfinished, _ = decoder.getstate()
+    return len(data) - len(unfinished)

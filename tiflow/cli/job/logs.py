@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +12,7 @@ from tiflow.base.values import parse_duration_ms
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import Duration
 from tiflow.cli.common.output import end_with_reader, note
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
@@ -19,7 +20,7 @@ from tiflow.cli.job.text import task_name
 from tiflow.errors import InvalidArgument, NotFound, escape
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
+    from tiflow.client.job import Job
     from tiflow.views.records import JobInfo, TaskInfo
 
 SHOWN_FAILED, SHOWN_GROUPS = 5, 10
@@ -36,7 +37,7 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 @click.option("-p", "--previous", is_flag=True, help="The attempt before the current one.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing until the attempt, or with --all the job, ends.")
 @click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of stdout, and of stderr.")
-@click.option("--since", metavar="DURATION", help="Only output of this last period, for example 10m.")
+@click.option("--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only output of this last period, for example 10m.")
 @click.option("--timestamps", is_flag=True, help="Begin each line with the time when it was written.")
 @click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
 @click.option("--stderr", "only_stderr", is_flag=True, help="Only stderr.")
@@ -51,7 +52,7 @@ def logs(
     previous: bool,
     follow: bool,
     tail: int | None,
-    since: str | None,
+    since_s: float | None,
     timestamps: bool,
     only_stdout: bool,
     only_stderr: bool,
@@ -59,7 +60,7 @@ def logs(
     """Print the output of tasks.
 
     Without --task, --failed or --all, it prints the only task, the job master, or the first failed tasks; otherwise
-    it asks. Lines of several tasks begin with [GROUP/INDEX]. Of a durable job it prints all attempts of the function
+    it asks. Lines of several tasks begin with [GROUP/INDEX]. For a workflow, it prints all attempts of the function
     and of its steps, one after the other; --tail applies to each, and --follow continues until the job has ended.
 
     Stdout goes to stdout, stderr to stderr. Control characters are escaped on a terminal, but not in a pipe or a
@@ -78,42 +79,41 @@ def logs(
         raise click.UsageError("--task, --failed and --all exclude each other")
     if attempt and previous:
         raise click.UsageError("--attempt and --previous exclude each other")
-    since_s = parse_duration_ms(since, "--since", 1, 366 * 86_400_000) / 1_000 if since else 0.0
     stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
     task = task.of(group) if task else None
-    client = connect()
-    info = client.get(job_id)
+    job = connect().job(job_id)
+    info = job.info()
     if follow:
         outlast_outages()
         end_with_reader()
-    read = partial(client.logs, job_id, stream=stream, since_s=since_s, tail_lines=tail, timestamps=timestamps)
-    printer, several = LogPrinter(read, timestamps), None
+    printer = LogPrinter(job, stream=stream, since=since_s or 0, tail_lines=tail, timestamps=timestamps)
+    several = None
     if info.durable and not (task or failed or group or attempt or previous):
-        return printer.print_attempts(client, info, follow)
+        return printer.print_attempts(info, follow)
     if not (task or failed or every):
-        several = _first_failed(client, info, group)
+        several = _first_failed(job, info, group)
         task = None if several else _choose(info, group)
         if len(several) == 1:
             task = Task(several[0].group, several[0].index)
     if task is not None:
         task = in_group(info, task)
-        printer.print_task(task, _previous(client, job_id, task) if previous else attempt, follow)
+        printer.print_task(task, _previous(job, task) if previous else attempt, follow)
         return 0
     states = ("failed",) if failed else ()
     if follow and not (several or info.ended or attempt or previous):
-        return printer.follow_tasks(client, info, group, states)
+        return printer.follow_tasks(info, group, states)
     if failed and not info.failed:
         note(f"job {job_id} has no failed tasks")
         return 0
-    chosen: Iterable[TaskInfo] = several or each_placed_task(client, info, group, states)
+    chosen: Iterable[TaskInfo] = several or each_placed_task(job, info, group, states)
     return printer.print_tasks(chosen, attempt, previous)
 
 
-def _first_failed(client: "Client", info: "JobInfo", group: str) -> "list[TaskInfo]":
+def _first_failed(job: "Job[Any]", info: "JobInfo", group: str) -> "list[TaskInfo]":
     groups, found = groups_of(info, group), []
     total, failed = sum(one.total for one in groups), sum(one.failed for one in groups)
     if total > 1 and failed:
-        found = list(islice(each_task(client, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
+        found = list(islice(each_task(job, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
     if len(found) == 1:
         note(f"output of failed task {task_name(found[0])}, one of {total} tasks; choose another with --task")
     elif found:
@@ -139,8 +139,8 @@ def _choose(info: "JobInfo", group: str) -> Task | None:
     return None if answer == Task("all", 0) else answer.of(group)
 
 
-def _previous(client: "Client", job_id: str, task: Task) -> int:
-    (found,) = client.tasks(job_id, group=task.group, start=task.index, limit=1)
+def _previous(job: "Job[Any]", task: Task) -> int:
+    (found,) = job.tasks(group=task.group, start=task.index, limit=1)
     if found.attempt <= 1:
-        raise NotFound(f"task {task_name(task)} of job {job_id} has no previous attempt; remove --previous")
+        raise NotFound(f"task {task_name(task)} of job {job.id} has no previous attempt; remove --previous")
     return found.attempt - 1

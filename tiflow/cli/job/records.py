@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import Struct
 
 
-class SubmittedJob(Struct, frozen=True):
+class StartedJob(Struct, frozen=True):
     id: str
     uid: int
 

@@ -21,7 +21,7 @@ from tiflow.cli.job.text import cell, task_name
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
+    from tiflow.client.job import Job
     from tiflow.client.results import Result
 
 FIRST_EXPLANATION_S, NEXT_EXPLANATION_S = 1.0, 5.0
@@ -64,15 +64,15 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
       tiflow job results nightly --output results.jsonl
       tiflow job results nightly -o table
     """
-    client = connect()
+    job = connect().job(job_id)
     outlast_outages()
-    with open_results(output or "-") as file, _explaining(client, job_id):
+    with open_results(output or "-") as file, explaining(job):
         assert file is not None
-        found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False, rerun_lost=rerun_lost)
+        found = job.results(ordered=not unordered, details=True, pickles=False, rerun_lost=rerun_lost)
         if file is not sys.stdout.buffer or (format := _format()) in ("json", "jsonl"):
             states = write_results(file, found)
         elif format in ("table", "wide"):
-            states = _show_first(client, job_id, found)
+            states = _show_first(job, found)
         else:
             states = set()
             for one in found:
@@ -81,22 +81,22 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
     return 0 if states <= {"succeeded"} else 1
 
 
-def _show_first(client: "Client", job_id: str, found: "Iterator[Result]") -> set[str]:
+def _show_first(job: "Job[Any]", found: "Iterator[Result]") -> set[str]:
     """Print a table of the first results. Return the states of all results, up to the first that did not succeed."""
     first = list(islice(found, PAGE + 1))
-    show_results(client, job_id, first[:PAGE])
+    show_results(job, first[:PAGE])
     if len(first) > PAGE:
         note(f"these are the first {PAGE} results; without -o, all are printed")
     return {one.state for one in islice((one for one in chain(first, found) if not one.ok), 1)}
 
 
-def show_results(client: "Client", job_id: str, found: "Sequence[Result]") -> None:
+def show_results(job: "Job[Any]", found: "Sequence[Result]") -> None:
     """Print results as a table, with their items."""
     items: dict[tuple[str, int], str] = {}
     for group, index in sorted((one.group, one.index) for one in found):
         if (group, index) not in items:
-            with suppress(NotFound):  # a pool has dropped the group
-                page = client.tasks(job_id, group=group, start=index, limit=min(len(found), PAGE))
+            with suppress(NotFound):  # the job no longer lists the group
+                page = job.tasks(group=group, start=index, limit=min(len(found), PAGE))
                 items |= {(task.group, task.index): task.item for task in page}
     text = str if is_wide() else cell
     rows = [
@@ -119,7 +119,7 @@ def _format() -> str:
 
 
 @contextmanager
-def _explaining(client: "Client", job_id: str) -> Iterator[None]:
+def explaining(job: "Job[Any]") -> Iterator[None]:
     """Say on stderr why the job waits, whenever none of its tasks runs and the reason is new."""
     done = threading.Event()
 
@@ -127,10 +127,10 @@ def _explaining(client: "Client", job_id: str) -> Iterator[None]:
         said, pause_s = "", FIRST_EXPLANATION_S
         while not done.wait(pause_s):
             with suppress(TiflowError, ValueError):  # the main thread reports errors, and may close the channel
-                info = client.get(job_id)
+                info = job.info()
                 reason = "" if info.running or info.ended else next(iter(info.waiting), "")
                 if reason not in ("", said):
-                    echo(f"waiting for job {job_id}: {reason}", err=True)
+                    echo(f"waiting for job {job.id}: {reason}", err=True)
                 said, pause_s = reason, NEXT_EXPLANATION_S
 
     if not given().quiet:

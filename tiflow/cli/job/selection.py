@@ -12,13 +12,14 @@ from tiflow.cli.common.command import PROJECT_HINT
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import dry_run_option
-from tiflow.cli.common.output import echo, note, print_data
+from tiflow.cli.common.output import echo, note, plural, print_data
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
 from tiflow.cli.job.listing import print_jobs
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 if TYPE_CHECKING:
+    from tiflow.client.job import Job
     from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
@@ -37,11 +38,13 @@ class Selection(NamedTuple):
     uids: dict[str, int]  #: by id; 0: whichever job has the id
     is_list: bool  #: whether data is printed as a list
 
-    def apply(self, change: Callable[[str, int], Any], text: Callable[[Any], str]) -> int:
-        """Call `change` with each id and uid, and print what it returns. Return the exit code."""
-        return for_each(
-            self.uids, lambda id: change(id, self.uids[id]), lambda value: echo(text(value)), as_list=self.is_list
-        )
+    def apply(self, change: "Callable[[Job[Any]], Any]", text: Callable[[Any], str]) -> int:
+        """Call `change` with each job, and print what it returns. Return the exit code."""
+
+        def change_one(id: str) -> Any:
+            return change(connect().job(id, uid=self.uids[id]))
+
+        return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
 
 
 def selection_options(function: F) -> F:
@@ -74,7 +77,7 @@ def select(
             note(f"no ids on stdin; nothing to {action.verb}")
         if dry_run:
             raise click.exceptions.Exit(
-                selection.apply(lambda id, _: _check(action, id), partial(_prediction, action))
+                selection.apply(partial(_check, action), partial(_prediction, action))
             )
         return selection
     if yes and not (named or dry_run):
@@ -118,7 +121,7 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple["JobInfo", ...]:
         if state not in action.states:
             raise InvalidArgument(f"--state {state}: cannot {action.verb} such jobs; use {', '.join(action.states)}")
     wanted["state"] = wanted["state"] or action.default_states or action.states
-    jobs = connect().list(limit=sys.maxsize, **wanted)
+    jobs = connect().jobs(limit=sys.maxsize, **wanted)
     if jobs.warning:
         raise Unavailable(f"{jobs.warning}; nothing has changed; retry later, or give ids")
     if not jobs and filters["project"]:
@@ -152,13 +155,13 @@ def _confirm(action: Action, jobs: Sequence["JobInfo"]) -> None:
 
 def _extent(jobs: Sequence["JobInfo"]) -> str:
     tasks, running = sum(job.total for job in jobs), sum(job.running for job in jobs)
-    text = f"{len(jobs):,} job{'s' * (len(jobs) != 1)} with {tasks:,} task{'s' * (tasks != 1)}"
+    text = f"{plural(len(jobs), 'job')} with {plural(tasks, 'task')}"
     return text if all(job.ended for job in jobs) else f"{text}, {running:,} running"
 
 
-def _check(action: Action, id: str) -> "JobInfo":
+def _check(action: Action, found: "Job[Any]") -> "JobInfo":
     """Return a job that the action would change. Raises FailedPrecondition for another one."""
-    job = connect().get(id)
+    job = found.info()
     if job.state not in action.states and not (action.verb == "retry" and job.long_running and not job.ended):
         raise FailedPrecondition(f"would not {action.verb} job {job.id}, which is {job.state}")
     return job

@@ -1,10 +1,10 @@
-"""Commands that show tasks and their attempts."""
+"""`tiflow job tasks`, and paging through the tasks of a job."""
 
 import time
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import replace
@@ -20,13 +20,13 @@ from tiflow.cli.job.text import cell, cell_text, task_name
 from tiflow.errors import InvalidArgument, NotFound
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
+    from tiflow.client.job import Job
     from tiflow.views.attempts import Attempt
     from tiflow.views.records import GroupProgress, JobInfo, TaskInfo
 
 PAGE = 1_000
 STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
-_MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
+MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
 
 
 @command(reads=True, stale=True)
@@ -49,23 +49,23 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
     states = {one.strip().lower() for text in state for one in text.split(",")}
     if unknown := states - set(STATES):
         raise InvalidArgument(f"--state = {min(unknown)!r}: must be one of {', '.join(STATES)}")
-    client = connect()
-    rows = client.tasks(job_id, group=group, start=start, limit=1 if states or executor else limit)  # checks options
-    info = client.get(job_id)
+    job = connect().job(job_id)
+    rows = job.tasks(group=group, start=start, limit=1 if states or executor else limit)  # checks options
+    info = job.info()
     if executor:
-        found = each_placed_task(client, info, group, states, start)
+        found = each_placed_task(job, info, group, states, start)
         rows = tuple(islice((one for one in found if one.executor == executor), limit))
         if not rows:  # a task may have run on an executor that is no longer listed
             from tiflow.views.executors import by_name, find
 
-            find(by_name(client.executors()), executor)
+            find(by_name(client.admin.executors()), executor)
     elif states:
-        rows = tuple(islice(each_task(client, info, group, states, start, limit), limit))
+        rows = tuple(islice(each_task(job, info, group, states, start, limit), limit))
     if print_data(rows, map(task_name, rows)):
         return
-    placed, started, ended = _times(client, job_id, [one for one in rows if is_wide() or one.state == "running"])
+    placed, started, ended = _times(job, [one for one in rows if is_wide() or one.state == "running"])
     print_table(
-        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *_MEASURED),
+        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED),
         [
             (
                 one.group,
@@ -75,7 +75,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
                 one.attempt or "-",
                 one.executor or "-",
                 *(when(times.get(one)) for times in (placed, started, ended)),
-                *_measured(_so_far(one, started.get(one))),
+                *measured(_so_far(one, started.get(one))),
             )
             for one in rows
         ],
@@ -93,41 +93,6 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
             note(f"for more tasks: --start {rows[-1].index + 1}")
 
 
-@command(reads=True, stale=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--task", type=TaskType(), help="Task, or member of a long-running job. Default: the first one.")
-def attempts(job_id: str, task: Task | None) -> None:
-    """Show one task with all its attempts: where each ran, and why it ended.
-
-    \b
-    Example: tiflow job attempts nightly --task convert/3
-    """
-    client = connect()
-    task = in_group(client.get(job_id), task or Task("", 0))
-    found = client.attempts(job_id, task.index, group=task.group)
-    if print_data(found, (one.attempt for one in found.attempts)):
-        return
-    reason = "" if found.attempts else found.task.reason
-    print_fields(
-        [("task", task_name(task)), ("item", found.task.item), ("state", found.task.state), ("reason", reason)]
-    )
-    echo()
-    print_table(
-        ("ATTEMPT", "OUTCOME", "EXECUTOR", "PLACED", "STARTED", "ENDED", *_MEASURED),
-        [
-            (
-                one.attempt,
-                one.outcome,
-                one.executor,
-                *map(when, (one.placed_at_ms, one.started_at_ms, one.ended_at_ms)),
-                *_measured(one),
-            )
-            for one in found.attempts
-        ],
-        wide=("PLACED", "ENDED"),
-    )
-    for why in found.missing.values():
-        echo(f"some measurements are unknown: {why}", err=True)
 
 
 def groups_of(info: "JobInfo", group: str) -> "list[GroupProgress]":
@@ -146,41 +111,43 @@ def in_group(info: "JobInfo", task: Task) -> Task:
 
 
 def each_task(
-    client: "Client", info: "JobInfo", group: str, states: Collection[str], start: int = 0, page: int = PAGE
+    job: "Job[Any]", info: "JobInfo", group: str, states: Collection[str], start: int = 0, page: int = PAGE
 ) -> "Iterator[TaskInfo]":
     """Yield the tasks in these states, group by group. Without `states`, yield all tasks."""
     for one in groups_of(info, group):
-        yield from _pages(client, info.id, one, states, range(start, one.total), page)
+        yield from _pages(job, one, states, range(start, one.total), page)
 
 
 def each_placed_task(
-    client: "Client", info: "JobInfo", group: str, states: Collection[str], start: int = 0
+    job: "Job[Any]", info: "JobInfo", group: str, states: Collection[str], start: int = 0
 ) -> "Iterator[TaskInfo]":
     """Like `each_task`, without the tasks that were never placed. There may be millions of them."""
-    cursors = client._cursors(info.id, info.uid)
+    from tiflow.client.job import cursors
+
+    placed = cursors(job)
     for one in groups_of(info, group):
-        yield from _pages(client, info.id, one, states, range(start, cursors.get(one.name, 0)), PAGE)
+        yield from _pages(job, one, states, range(start, placed.get(one.name, 0)), PAGE)
 
 
 def _pages(
-    client: "Client", job_id: str, group: "GroupProgress", states: Collection[str], indexes: range, page: int
+    job: "Job[Any]", group: "GroupProgress", states: Collection[str], indexes: range, page: int
 ) -> "Iterator[TaskInfo]":
     if states and not any(getattr(group, "running" if state == "placed" else state) for state in states):
         return
     index = indexes.start
     while index < indexes.stop:
         limit = min(page, indexes.stop - index)
-        found = client.tasks(job_id, group=group.name, state=states, start=index, limit=limit)
+        found = job.tasks(group=group.name, state=states, start=index, limit=limit)
         yield from (task for task in found if task.index in indexes)
         index = found[-1].index + 1 if len(found) == limit else indexes.stop
 
 
-def _times(client: "Client", job_id: str, rows: "list[TaskInfo]") -> "tuple[dict[TaskInfo, int], ...]":
-    """Return when the attempts of tasks were placed, started and ended, as far as the story of the job has it."""
+def _times(job: "Job[Any]", rows: "list[TaskInfo]") -> "tuple[dict[TaskInfo, int], ...]":
+    """Return when the attempts of tasks were placed, started and ended, as far as the job's history has them."""
     times: dict[str, dict[TaskInfo, int]] = {"placed": {}, "started": {}, "ended": {}}
     rows = sorted(rows, key=lambda one: (one.group, one.index))
     keys = [(one.group, one.index) for one in rows]
-    for step in client.story(job_id).steps if rows else ():
+    for step in job.history().tasks if rows else ():
         kind = "ended" if step.kind in ("succeeded", "failed", "lost", "canceled") else step.kind
         for one in rows[bisect_left(keys, (step.group, step.start)) : bisect_left(keys, (step.group, step.stop))]:
             if kind in times and one.attempt == step.attempt:
@@ -195,7 +162,7 @@ def _so_far(task: "TaskInfo", started_at_ms: int | None) -> "TaskInfo":
     return replace(task, duration_ms=time.time() * 1_000 - started_at_ms)
 
 
-def _measured(one: "TaskInfo | Attempt") -> tuple[object, ...]:
+def measured(one: "TaskInfo | Attempt") -> tuple[object, ...]:
     return (
         "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
         "-" if one.cpu_s is None else span(one.cpu_s),

@@ -2,31 +2,34 @@
 
 from typing import TYPE_CHECKING
 
-from tiflow.cli.common.output import span
+from tiflow.cli.common.output import plural, span
 from tiflow.errors import escape
 
 if TYPE_CHECKING:
     from tiflow.cli.common.tasks import Task
     from tiflow.client.results import Result
     from tiflow.views.attempts import Attempt, ErrorGroup
-    from tiflow.views.records import JobInfo, TaskInfo
+    from tiflow.views.records import JobInfo, RunInfo, TaskInfo
+    from tiflow.views.steps import StepInfo
 
 CELL_CHARS = 80
+_OUTCOMES = {"succeeded": "succeeded", "failed": "failed", "canceled": "was canceled"}
 
 
 def verdict(info: "JobInfo") -> str:
-    if info.long_running:  # its workers come and go, so their number says nothing
-        error = f": {info.error.strip()}" if info.state == "failed" and info.error else ""
-        return f"job {info.id} is {info.state} after {took(info)}{error}"
-    if info.durable:
-        return f"job {info.id} is {info.state} after {took(info)}" + f": {info.error.strip()}" * bool(info.error)
+    """Return one sentence about how a job has ended."""
+    outcome = f"job {info.id} {_OUTCOMES.get(info.state, f'is {info.state}')}"
+    if info.long_running or info.durable:  # workers and steps come and go, so their number says nothing
+        outcome += f" after {took(info)}"
+        if info.state == "failed" and info.error:
+            outcome += f": {info.error.strip()}"
+        return outcome
     if not info.total:
-        return f"job {info.id} is {info.state}: it had no tasks"
-    parts = [f"{info.succeeded} of {info.total} tasks succeeded"]
-    parts += [f"{info.failed} failed"] if info.failed else []
-    parts += [f"{info.canceled} canceled"] if info.canceled else []
-    parts += [f"{info.skipped} skipped"] if info.skipped else []
-    return f"job {info.id} is {info.state}: {', '.join(parts)} in {took(info)}"
+        return f"{outcome}: it had no tasks"
+    parts = [f"{info.succeeded} of {plural(info.total, 'task')} succeeded"]
+    others = {"failed": info.failed, "canceled": info.canceled, "skipped": info.skipped}
+    parts += [f"{count} {state}" for state, count in others.items() if count]
+    return f"{outcome}: {', '.join(parts)} in {took(info)}"
 
 
 def percent(job: "JobInfo") -> str:
@@ -41,13 +44,13 @@ def short_reason(job: "JobInfo") -> str:
     return "; ".join(reasons).partition("\n")[0]
 
 
-def took(info: "JobInfo") -> str:
+def took(info: "JobInfo | RunInfo") -> str:
     if info.ended_at_ms is None or not info.submitted_at_ms:
         return "-"
     return span((info.ended_at_ms - info.submitted_at_ms) / 1_000)
 
 
-def task_name(task: "Attempt | ErrorGroup | Result | Task | TaskInfo") -> str:
+def task_name(task: "Attempt | ErrorGroup | Result | StepInfo | Task | TaskInfo") -> str:
     return f"{task.group}/{task.index}"
 
 

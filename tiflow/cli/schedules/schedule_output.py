@@ -4,7 +4,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, print_fields, print_table, span, when
+from tiflow.cli.common.output import echo, note, print_fields, print_table, span, when
+from tiflow.cli.job.text import took
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -36,36 +37,36 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
     )
 
 
-def print_settings(info: "ScheduleInfo", *more: tuple[str, str]) -> None:
-    settings = ("overlap", info.overlap), ("missed", info.missed)
-    cron = f"{info.cron} ({info.timezone})" if info.cron else ""
-    alarms = ("on-failure", info.on_failure), ("on-success", info.on_success)
-    print_fields([("name", info.name), ("version", info.version), ("cron", cron), *settings, *alarms, *more])
 
 
 def print_schedule(info: "ScheduleInfo") -> None:
-    last = f"{in_zone(info.last_at_ms, info)}: {info.note}" if info.last_at_ms else ""
-    print_settings(
-        info, ("next", next_run(info).removeprefix("next at ")), ("last", last), ("follow-up", info.follow_up)
-    )
-    echo()
-    print_runs(info.runs)
-
-
-def print_runs(runs: Iterable["RunInfo"]) -> None:
-    print_table(
-        ("RUN", "STATE", "STARTED", "ENDED", "TOOK"),
+    times = "\n".join(in_zone(at_ms, info) for at_ms in info.times_ms)
+    print_fields(
         [
-            (
-                run.id,
-                run.state,
-                when(run.submitted_at_ms),
-                when(run.ended_at_ms),
-                span((run.ended_at_ms - run.submitted_at_ms) / 1_000) if run.ended_at_ms else "-",
-            )
-            for run in runs
-        ],
+            ("name", info.name),
+            ("version", info.version),
+            ("cron", f"{info.cron} ({info.timezone})" if info.cron else ""),
+            ("overlap", info.overlap),
+            ("missed", info.missed),
+            ("runs kept", info.keep),
+            ("on-failure", info.on_failure),
+            ("on-success", info.on_success),
+            ("next", times if times and not info.paused else next_run(info)),
+            ("last", f"{in_zone(info.last_at_ms, info)}: {info.note}" if info.last_at_ms else ""),
+            ("follow-up", info.follow_up),
+        ]
     )
+    if not info.runs:
+        return
+    echo()
+    rows = [
+        (run.id, run.state, when(run.submitted_at_ms), when(run.ended_at_ms), took(run)) for run in info.runs
+    ]
+    print_table(("RUN", "STATE", "STARTED", "ENDED", "TOOK"), rows)
+    if failed := next((run for run in info.runs if run.state == "failed"), None):
+        note(f"to see why a run failed: tiflow job get {failed.id}")
+
+
 
 
 def next_run(info: "ScheduleInfo") -> str:
@@ -75,8 +76,7 @@ def next_run(info: "ScheduleInfo") -> str:
         return f"on request: tiflow job start {info.name}"
     if info.next_at_ms is None:
         return "no further times"
-    relative = when(info.next_at_ms)
-    return f"next at {in_zone(info.next_at_ms, info)}" + (f", {relative}" if relative.startswith("in ") else "")
+    return f"next at {in_zone(info.next_at_ms, info)}"
 
 
 def in_zone(at_ms: int, info: "ScheduleInfo") -> str:

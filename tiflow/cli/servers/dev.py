@@ -237,8 +237,8 @@ class Cluster:
                     if not child.running:
                         raise FailedPrecondition(f"{self._describe_end(child)}; see {self._log_path(child)}")
                 try:
-                    alive = sum(one.state == "alive" for one in client.executors())
-                    if alive >= executors and self._are_ours(client.raft_status()):
+                    alive = sum(one.state == "alive" for one in client.admin.executors())
+                    if alive >= executors and self._are_ours(client.admin.raft_status()):
                         return True
                     reason = f"{alive} of {executors} executors have joined"
                 except TiflowError as error:

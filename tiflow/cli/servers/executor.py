@@ -3,8 +3,8 @@
 import click
 
 from tiflow.base.startup import importing
-from tiflow.cli.admin.executor_drain import drain, undrain
-from tiflow.cli.admin.executor_status import get, list_, log_, tasks
+from tiflow.cli.admin.executor_drain import drain
+from tiflow.cli.admin.executor_status import get, list_
 from tiflow.cli.common.command import Group, only_on_linux
 from tiflow.cli.common.connection import connect
 
@@ -40,7 +40,7 @@ from tiflow.cli.common.connection import connect
 @click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
 @click.pass_context
 def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:
-    """Run an executor until SIGTERM or Ctrl-C. With a command: add, inspect or drain executors.
+    """Run an executor until SIGTERM or Ctrl-C. With a command, inspect or drain executors.
 
     \b
     Example, on the machine of a master:
@@ -63,24 +63,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
     return run(settings, config or "")
 
 
-@executor.command()
-@click.option("--name", required=True, help="Name of the executor.")
-@click.option("--ttl", default="15m", metavar="DURATION", help="Time after which it expires. Default: 15m.")
-def token(name: str, ttl: str) -> None:
-    """Print a token with which one executor can join.
-
-    The executor creates a key, and gets a certificate that it renews by itself. After that it needs no token.
-
-    \b
-    Example:
-      tiflow executor token --name e7 > e7.token
-    Then, on its machine:
-      tiflow executor --join ip0:10240 --addr ip1:10241 --token-file e7.token
-    """
-    from tiflow.cli.access.token import print_token, ttl_seconds
-
-    print_token(connect().tokens.create_for_executor(name, ttl_s=ttl_seconds(ttl)))
 
 
-for _command in (list_, get, tasks, log_, drain, undrain):
+for _command in (list_, get, drain):
     executor.add_command(_command)

@@ -1,125 +1,100 @@
-"""Progress of a job on stderr: a bar on a terminal, otherwise a line every few seconds."""
+"""The progress of a job on stderr: a bar on a terminal, and otherwise a line now and then."""
 
-import sys
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator
 
 from tiflow.client.display.progress_bar import ProgressBar
-from tiflow.errors import escape
+from tiflow.views.job_status import JobStatus
+from tiflow.views.records import JobInfo
 
-if TYPE_CHECKING:
-    from tiflow.views.records import JobInfo
-
-LINE_EVERY_S = 4.9  #: a little less than the time between two updates of a job that does not change
-IDLE_S = 3.0  #: time without a running task after which the reason is shown
-PREPARING_S = 0.1  #: minimum time before and between questions about what executors prepare
-RATE_OVER_S = 3.0
+LINE_EVERY_S = 3.0
+LINE_EVERY_S_MAX = 60.0  #: the pause between lines grows to this, because a job may run for months
+FORGET_S = 60.0  #: a message that was gone for this long is new again; a retry hides a message only briefly
 
 
-def follow(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
-    """Show updates until they end. Return the last one.
+def follow(updates: Iterable[JobInfo], *, retries: bool = True) -> JobInfo:
+    """Show the updates of a job until they end, and return the last one.
 
     Args:
-        reasons: Returns why tasks wait. It is called when none has run for a while.
+        updates: One or more results of `Job.info`.
+        retries: Show the errors of the members of a long-running job.
     """
-    return _bar(updates, reasons) if sys.stderr.isatty() else _lines(updates, reasons)
+    began_s = due_from_s = time.monotonic()
+    seen_s: dict[str, float] = {}
+    info = None
+    with ProgressBar() as bar:
+        for info in updates:
+            done, total, text = _measure(info)
+            bar.show(done, total, text)
+            if info.ended:
+                continue
+            now_s = time.monotonic()
+            pause_s = min(LINE_EVERY_S_MAX, max(LINE_EVERY_S, (now_s - began_s) / 10))
+            is_due = now_s - due_from_s >= pause_s
+            # Most reasons for waiting last only a moment, so they are shown only when a line is due.
+            is_idle = is_due and (info.has_members or not info.running)
+            seen_s = {message: at_s for message, at_s in seen_s.items() if now_s - at_s < FORGET_S + pause_s}
+            for message in _messages(info, is_idle, retries):
+                if message not in seen_s:
+                    bar.say(message)
+                seen_s[message] = now_s
+            if is_due:
+                due_from_s = now_s
+                if not bar.is_drawn:
+                    bar.say(text)
+    assert info is not None, "there is at least one update"
+    return info
 
 
-class Rate:
-    """Rate at which tasks end, averaged over the last few seconds."""
-
-    def __init__(self) -> None:
-        self._points: deque[tuple[float, int]] = deque()
-
-    def add(self, now_s: float, ended: int) -> float:
-        self._points.append((now_s, ended))
-        while now_s - self._points[0][0] > RATE_OVER_S and len(self._points) > 2:
-            self._points.popleft()
-        first_s, first = self._points[0]
-        return (ended - first) / (now_s - first_s) if now_s > first_s else 0.0
-
-
-def counts(info: "JobInfo") -> str:
-    """Format the tasks by state, for example `120 ok, 3 failed, 8 running`. Zeros are left out."""
-    if info.durable:  # its function is one task, also while it sleeps
+def counts(info: JobInfo) -> str:
+    """Format the tasks by state, for example `120 succeeded, 3 failed, 8 running`. Zeros are left out."""
+    if info.durable:  # the function of a workflow is a task, even while it sleeps
         return f"{info.running} running" if info.running else "no step is running"
-    waiting = info.total - _ended(info) - info.running
     named = {
-        "ok": info.succeeded,
+        "succeeded": info.succeeded,
         "failed": info.failed,
         "canceled": info.canceled,
         "skipped": info.skipped,
         "running": info.running,
-        "waiting": waiting,
+        "waiting": info.total - _ended(info) - info.running,
     }
-    return ", ".join(f"{number} {name}" for name, number in named.items() if number) or "no tasks yet"
+    return ", ".join(f"{number:,} {name}" for name, number in named.items() if number) or "no tasks yet"
 
 
-def how_far(info: "JobInfo") -> str:
+def how_far(info: JobInfo) -> str:
     """Return the end of a message about a job that has not ended in time."""
     if info.durable:
         return f" ({info.waiting[0]})" if info.waiting else ""
     return f" ({_ended(info)} of {info.total} tasks have ended)"
 
 
-def _ended(info: "JobInfo") -> int:
+def _measure(info: JobInfo) -> tuple[float, float | None, str]:
+    """Return how much is done, the total if there is one, and a description."""
+    status = JobStatus.of(info)
+    reported = "; ".join(str(part) for part in (status.progress, status.summary) if part)
+    text = f"{info.state}: {reported or counts(info)}"
+    if status.progress:
+        return status.progress.done, status.progress.total, text
+    if info.explanations and not info.running:
+        text += f"; waits for {info.explanations[0].waits_for}"
+    if info.has_members:
+        return 0, None, text
+    return _ended(info), info.total, text
+
+
+def _messages(info: JobInfo, is_idle: bool, retries: bool) -> Iterator[str]:
+    yield from info.preparing
+    for member in info.members:
+        if retries and member.error and member.attempt and member.state != "stuck":
+            yield f"{member.name} is retried (attempt {member.attempt}): {member.error.strip()}"
+    reasons = list(JobStatus.of(info).waiting)
+    if is_idle and not info.preparing:
+        reasons += info.waiting[:1]
+    for reason in reasons:
+        yield f"waiting: {reason}"
+
+
+def _ended(info: JobInfo) -> int:
     return info.succeeded + info.failed + info.canceled + info.skipped
 
 
-def _may_prepare(info: "JobInfo") -> bool:
-    """Tasks count as running while their executor prepares them."""
-    return bool(info.running) and not (_ended(info) or info.has_members)
-
-
-class _Idle:
-    """Finds out why tasks wait, once none has run for IDLE_S. The tasks of a durable job say nothing about that, so
-    it asks about such a job every IDLE_S."""
-
-    def __init__(self, reasons: Callable[[], Sequence[str]]) -> None:
-        self._reasons = reasons
-        self._since_s = self._asked_s = time.monotonic()
-        self._of_members = self._preparation = ""
-
-    def reason(self, info: "JobInfo") -> str:
-        now_s = time.monotonic()
-        if info.has_members and not info.ended:
-            if now_s - self._since_s >= IDLE_S:
-                self._since_s, self._of_members = now_s, next(iter(self._reasons()), "")
-            return self._of_members
-        if info.running or info.ended or _ended(info) == info.total:
-            self._since_s = now_s
-        if _may_prepare(info):
-            if now_s - self._asked_s >= PREPARING_S:
-                self._preparation = next((one for one in self._reasons() if one.startswith("executor ")), "")
-                self._asked_s = time.monotonic()
-            return self._preparation
-        return next(iter(self._reasons()), "") if now_s - self._since_s >= IDLE_S else ""
-
-
-def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
-    printed_s, idle, info, said = time.monotonic(), _Idle(reasons), None, ""
-    for info in updates:
-        is_due = time.monotonic() - printed_s >= LINE_EVERY_S
-        reason = idle.reason(info) if is_due or (_may_prepare(info) and not said) else ""
-        if is_due or reason:
-            printed_s, said = time.monotonic(), said or reason
-            sys.stderr.write(f"{info.state}: {escape(reason) or counts(info)}\n")
-    assert info is not None, "a watch begins with the job as it is"
-    return info
-
-
-def _bar(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
-    rate, idle, info, said = Rate(), _Idle(reasons), None, ""
-    with ProgressBar() as bar:
-        for info in updates:
-            speed = rate.add(time.monotonic(), _ended(info))
-            per_s = f", {speed:,.0f}/s" if speed >= 10 else f", {speed:.1f}/s" if speed else ""
-            reason = idle.reason(info)
-            text = reason if reason and _may_prepare(info) else f"{counts(info)}{per_s}"
-            bar.show(_ended(info), info.total, f"{info.state}: {text}")
-            if reason not in ("", said):
-                bar.say(said := reason)
-    assert info is not None, "a watch begins with the job as it is"
-    return info

@@ -163,7 +163,8 @@ class JobService:
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
         leader = self._context.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
-        waiting += preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
+        preparing = preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
+        waiting += preparing
         explanations = await self._explain(job) if leader else []
         waiting += [one.summary for one in explanations]
         if job.restore_note and job.paused:
@@ -174,6 +175,7 @@ class JobService:
             error=error,
             waiting=tuple(waiting),
             explanations=tuple(explanations),
+            preparing=tuple(preparing),
             members=tuple(members),
             data_bytes=data_bytes(job, groups),
             spec=shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)

@@ -1,4 +1,4 @@
-"""Commands that fetch what tasks have produced: files, checkpoints and answers."""
+"""`tiflow job files`."""
 
 import sys
 from collections.abc import Callable, Iterable
@@ -39,66 +39,41 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
       tiflow job files nightly
       tiflow job files nightly --task 3 --to reports
     """
-    from tiflow.cli.common.progress import copying
+    from tiflow.client.display.progress_bar import ProgressBar
 
     index = None
     if task is not None:
         task = task.of(group)
         group, index = task.group, task.index
-    client = connect()
-    found = client.files(job_id)
+    job = connect().job(job_id)
+    found = job.files()
     chosen = tuple(one for one in found if group in ("", one.group) and index in (None, one.index))
+    total_bytes = sum(one.size_bytes for one in chosen)
     if directory is not None:
-        alone = client.get(job_id).total == 1
-        with copying(sum(one.size_bytes for one in chosen)) as advance:
+        alone, done_bytes = job.info().total == 1, 0
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes
+            done_bytes += size_bytes
+            bar.show(done_bytes, total_bytes, f"{size(done_bytes)} of {size(total_bytes)}")
+
+        with ProgressBar(quiet=given().quiet) as bar:
             for one in chosen:
-                _save(one.path_below(Path(directory), alone=alone), client.read_file(one), advance)
+                _save(one.path_below(Path(directory), alone=alone), one.read(), advance)
     for line in found.missing:
         echo(line, err=True)
     if print_data(chosen, (f"{one.group}/{one.index}/{one.name}" for one in chosen)):
         pass
     elif directory is not None:
-        echo(f"copied {len(chosen)} files ({size(sum(one.size_bytes for one in chosen))}) to {directory}")
+        echo(f"copied {len(chosen)} files ({size(total_bytes)}) to {directory}")
     else:
         rows = [(one.group, one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
         print_table(("GROUP", "TASK", "FILE", "SIZE", "EXECUTOR"), rows)
     return 1 if found.missing else 0
 
 
-@command(reads=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--prefix", default="", help="Only keys that begin with this.")
-def checkpoints(job_id: str, prefix: str) -> None:
-    """List the checkpoints of a long-running job, without their values.
-
-    \b
-    Example: tiflow job checkpoints mirror
-    """
-    found = tuple(one.info for one in connect().checkpoints(job_id).list(prefix))
-    if not print_data(found, (one.key for one in found)):
-        rows = [(one.key, size(one.size_bytes), one.attempt, when(one.updated_at_ms)) for one in found]
-        print_table(("KEY", "SIZE", "ATTEMPT", "UPDATED"), rows)
 
 
-@command()
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.argument("path")
-def ask(job_id: str, path: str) -> int:
-    """Send a GET request to a job master or a worker, and print the answer.
-
-    PATH is a route of the job master, or workers/NAME/PATH. The exit code is 1 if the answer has an error status.
-    Use the REST API for other methods.
-
-    \b
-    Example: tiflow job ask mirror progress
-    """
-    reply = connect().ask(job_id, path)
-    if not (given().format in ("json", "jsonl", "yaml") and print_data(reply)):
-        is_open = sys.stdout.isatty() and not reply.body.endswith(b"\n")
-        byte_printer(sys.stdout)(reply.body + b"\n" * is_open)
-    if reply.status >= 400:
-        print_error(f"the answer to {path} has the status {reply.status}")
-    return int(reply.status >= 400)
 
 
 def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:

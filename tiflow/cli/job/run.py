@@ -1,0 +1,280 @@
+"""`tiflow job run` and `tiflow job update`."""
+
+import os
+from collections.abc import Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tiflow.cli.common import job_file
+from tiflow.cli.common.command import Command, command
+from tiflow.cli.common.connection import connect, outlast_outages
+from tiflow.cli.common.names import JOB
+from tiflow.cli.common.options import dry_run_option, given
+from tiflow.cli.common.output import echo, json_line, note, plural, print_data, shows_data
+from tiflow.cli.job.details import print_errors
+from tiflow.cli.job.records import StartedJob
+from tiflow.cli.job.results import explaining, open_results, output_option, show_results, write_results
+from tiflow.cli.job.signals import parse_value
+from tiflow.cli.job.task_list import PAGE
+from tiflow.cli.job.text import verdict
+from tiflow.errors import InvalidArgument
+from tiflow.spec.names import qualified
+
+if TYPE_CHECKING:
+    from tiflow.client.job import Job
+    from tiflow.spec.model import JobSpec
+    from tiflow.views.attempts import JobDetails
+    from tiflow.views.records import JobInfo
+
+SHOWN_RESULTS = 10
+
+
+class _RunCommand(Command):
+    """Passes the words after `--` separately, because click would mix them with the other arguments."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["after_dashes"] = args[end + 1 :]
+        return rest
+
+
+@click.command(cls=_RunCommand)
+@click.argument("words", metavar="[FILE | FUNCTION [ARGUMENT]... | -- COMMAND]", nargs=-1, type=click.Path())
+@click.option("--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one.")
+@job_file.project_option
+@job_file.set_options
+@click.option("--from", "from_job", type=JOB, metavar="ID", help="Run a copy of this job, or continue it.")
+@click.option("-d", "--detach", is_flag=True, help="Print the id of the job, and do not wait for it.")
+@output_option
+@dry_run_option
+def run(
+    words: tuple[str, ...],
+    after_dashes: list[str],
+    *,
+    job_id: str,
+    project: str,
+    sets: tuple[str, ...],
+    from_job: str | None,
+    detach: bool,
+    output: str | None,
+    dry_run: bool,
+) -> int:
+    """Run a job file, a deployed function or a command, wait for the job, and print its results.
+
+    An ARGUMENT of a function is VALUE or KEY=VALUE. A VALUE is JSON, or else a string. Put -- before a negative
+    number. A COMMAND runs without a shell, and its output is printed while it runs.
+
+    --from ID runs all tasks of an earlier job again. A long-running job continues from the checkpoints of job ID
+    instead, with the settings in FILE if one is given.
+
+    Ctrl-C does not stop the job. The exit code is 0 if the job succeeded and its results could be read, otherwise 1.
+
+    \b
+    Examples:
+      tiflow job run wordcount.toml --output counts.jsonl
+      tiflow job run order book 2 express=true --id order-42 --detach
+      tiflow job run --set gpu=1 --set retries=2 -- python train.py
+      tiflow job run --from nightly --id nightly-2
+    """
+    if output is not None and (detach or dry_run):
+        raise click.UsageError("--output needs the results, so it cannot be used with --detach or --dry-run")
+    if output == "-" and given().format not in ("table", "wide"):
+        raise click.UsageError("--output - prints the results as JSON lines; remove -o and --json, or name a file")
+    if from_job == "":
+        raise click.BadParameter("is empty", param_hint="--from")
+    if from_job and dry_run:
+        raise click.UsageError("--from cannot be used with --dry-run")
+    if not (words or after_dashes or from_job):
+        raise click.UsageError("give a job file, a deployed function, -- COMMAND, or --from ID")
+    is_command = bool(after_dashes) and not words
+    is_file = bool(words) and _is_file(words[0])
+    if from_job and (words or after_dashes) and not is_file:
+        raise click.UsageError("--from can only be combined with a job file")
+    if is_file and (words[1:] or after_dashes):
+        raise click.UsageError(f"the job file {words[0]} takes no arguments; to run it as a command, put -- before it")
+
+    with open_results(output) as results_file:
+        if is_command or is_file:
+            source = "command" if is_command else words[0]
+            tree = _command_tree(after_dashes, sets) if is_command else job_file.read(source, sets)
+            spec, project = job_file.parse(tree, source, job_id, project)
+            spec = _with_items(spec)
+            with job_file.errors_name(source):
+                if dry_run:
+                    _show_check(connect().start(spec, project=project or None, dry_run=True))
+                    return 0
+                job = connect().start(spec, project=project or None, from_job=from_job or "")
+        elif from_job:
+            job = _start_from(qualified(from_job, project), job_id, sets)
+        elif sets or dry_run:
+            raise click.UsageError("a deployed function has the options of its deployment; remove --set and --dry-run")
+        else:
+            job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id)
+        if detach:
+            if not print_data(StartedJob(job.id, job.uid)):
+                echo(job.id)
+            return 0
+        prints_logs = is_command and output != "-" and not shows_data()
+        info = _wait(job, prints_logs)
+        is_complete = True
+        if results_file is not None:
+            is_complete = "failed" not in write_results(results_file, job.results(details=True, pickles=False))
+
+    if not (output == "-" and given().quiet) and not print_data(info):
+        details = job.info(details=True, steps_limit=1)
+        if results_file is None and not is_command:
+            is_complete = _show_results(job, details)
+        if info.state != "succeeded":
+            print_errors(details, err=True)
+    if not given().quiet or info.state != "succeeded":
+        echo(verdict(info), err=True)
+    return 0 if info.state == "succeeded" and is_complete else 1
+
+
+def _is_file(word: str) -> bool:
+    """Tell a job file from the name of a deployed function. The file may also be a pipe, such as /dev/stdin."""
+    if word.endswith(".py"):
+        raise InvalidArgument(
+            f"{word}: is not a job file; run `tiflow job run -- python {word}`, or deploy its workflows with "
+            f"`tiflow deploy {word}`"
+        )
+    return word.endswith(".toml") or (not word.isidentifier() and os.path.exists(word))
+
+
+def _command_tree(argv: list[str], sets: Sequence[str]) -> dict[str, Any]:
+    tree = job_file.with_sets({}, sets)
+    if "argv" in tree:
+        raise InvalidArgument("--set argv: conflicts with the command after --; remove one of them")
+    return tree | {"argv": argv}
+
+
+def _with_items(described: "JobSpec") -> "JobSpec":
+    """Read the items of a job. Warn about groups without tasks, because a misspelled pattern matches nothing."""
+    from tiflow.spec.sources import with_items
+
+    spec = with_items(described)
+    for group, ready in zip(described.groups, spec.groups, strict=True):
+        if not ready.count:
+            reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
+            echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
+    return spec
+
+
+def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> "Job[Any]":
+    from msgspec.structs import replace
+
+    if sets:
+        raise click.UsageError("--set, --on-failure and --on-success need a job file or a command")
+    client = connect()
+    old = client.job(old_id).info(spec=True)
+    if old.long_running and old.spec is not None:
+        return client.start(replace(old.spec, id=job_id), from_job=old.id, project=old.project)
+    return client.start(from_job=old.id, id=job_id or None)
+
+
+def _start_function(name: str, words: Sequence[str], job_id: str) -> "Job[Any]":
+    args, kwargs = [], {}
+    for word in words:
+        key, equals, text = word.partition("=")
+        if not (equals and key.isidentifier()):
+            args.append(parse_value(word))
+        elif key in kwargs:
+            raise InvalidArgument(f"{key}: must be given only once")
+        else:
+            kwargs[key] = parse_value(text)
+    return connect().function(name).options(id=job_id).start(*args, **kwargs)
+
+
+def _show_check(info: "JobInfo") -> None:
+    if print_data(info):
+        return
+    tasks = "" if info.long_running else f" with {plural(info.total, 'task')}"
+    echo(f"would start job {info.id}{tasks} in project {info.project}")
+    for one in info.explanations:
+        if one.cause == "placement":
+            room = f"{one.candidates} of {one.executors} executors have room"
+            echo(f"{one.group}: {room}, so the first task would start at once")
+        else:
+            echo(one.summary)
+
+
+def _wait(job: "Job[Any]", prints_logs: bool) -> "JobInfo":
+    note(f"started job {job.id}")
+    outlast_outages()
+    try:
+        if prints_logs and (info := job.info()).total <= PAGE:
+            from tiflow.cli.job.log_printer import LogPrinter
+
+            with explaining(job):
+                LogPrinter(job, names_tasks=info.total > 1).follow_tasks(info, "", (), from_first=True)
+        return job.wait(progress=not given().quiet)
+    except KeyboardInterrupt:
+        echo(
+            f"job {job.id} has not ended; `tiflow job wait {job.id}` waits for it, "
+            f"`tiflow job cancel {job.id}` cancels it",
+            err=True,
+        )
+        raise
+
+
+def _show_results(job: "Job[Any]", info: "JobDetails") -> bool:
+    """Print the first results. Return False if a workflow has no result that can be printed."""
+    from tiflow.spec.model import Command as CommandWork
+
+    if info.long_running or info.spec is None:
+        return True
+    if info.durable:
+        (result,) = job.results(details=True, pickles=False)
+        if result.ok:
+            echo(json_line(result.value).decode().rstrip("\n"))
+        elif info.state == "succeeded":
+            echo(result.error, err=True)
+        return result.ok
+    groups = {one.name for one in info.spec.groups if not isinstance(one.work, CommandWork) or one.work.result}
+    if not groups:
+        if info.succeeded and not info.failed:
+            note(f"to see the output: tiflow job logs {info.id} --all")
+        return True
+    results = job.results(details=True, pickles=False)
+    first = islice((result for result in results if result.group in groups), SHOWN_RESULTS)
+    # Failed tasks are listed with the errors. If the job succeeded, an error says why a result cannot be shown.
+    shown = [result for result in first if result.ok or info.state == "succeeded"]
+    results.close()
+    if shown:
+        show_results(job, shown)
+    total = sum(group.total for group in info.groups if group.name in groups)
+    if total > SHOWN_RESULTS and (shown or info.succeeded):
+        echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
+    return True
+
+
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.argument("file", type=click.Path())
+@job_file.project_option
+@job_file.set_options
+def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
+    """Change a long-running job to what FILE says.
+
+    The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
+    and replaces workers as needed. The keys path, retries, backoff, timeout, grace and [ulimits] may change, too.
+
+    \b
+    Example: tiflow job update mirror mirror.toml
+    """
+    spec, project = job_file.load(file, job_id, project, sets)
+    with job_file.errors_name(file):
+        change = connect().job(qualified(job_id, project)).update(spec)
+    if print_data(change):
+        return
+    job_id = change.id
+    echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
+    if change.unchecked:
+        echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
+    if remedy := {"paused": "resume", "failed": "retry", "canceled": "retry"}.get(change.state):
+        echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
+
+
