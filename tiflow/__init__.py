@@ -17,9 +17,9 @@ Example::
     def square(x):
         return x * x
 
-    with tiflow.cluster() as cluster:
+    with tiflow.connect() as client:
         print(tiflow.gather(square.map(range(10))))
-        cluster.client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
+        client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
@@ -36,9 +36,8 @@ __all__ = [
     "AuditCheck",
     "AuditLine",
     "BrokenPool",
-    "CallOptions",
+    "Canceled",
     "Client",
-    "Cluster",
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
@@ -46,7 +45,6 @@ __all__ = [
     "Dashboard",
     "Deployment",
     "Diagnosis",
-    "DurableOptions",
     "ErrorGroup",
     "ExecutorInfo",
     "Explanation",
@@ -59,17 +57,16 @@ __all__ = [
     "HoldInfo",
     "Internal",
     "InvalidArgument",
+    "Job",
     "JobChange",
     "JobErrors",
     "JobEvent",
     "JobHandle",
     "JobInfo",
     "JobList",
-    "JobOptions",
     "JobSpec",
     "JobSteps",
     "JobStory",
-    "Limits",
     "LogChunk",
     "MasterInfo",
     "MemberInfo",
@@ -78,16 +75,14 @@ __all__ = [
     "OutcomeUnknown",
     "PermissionDenied",
     "PlacedTask",
-    "PlacementPolicy",
     "PoolExecutor",
-    "PoolOptions",
     "Principal",
     "Problem",
     "ProjectInfo",
     "Rejected",
+    "RemoteError",
     "ResourceExhausted",
     "Result",
-    "RetryPolicy",
     "RunInfo",
     "ScheduleInfo",
     "SecretInfo",
@@ -97,7 +92,6 @@ __all__ = [
     "TaskFailed",
     "TaskFile",
     "TaskInfo",
-    "TaskOptions",
     "TaskStep",
     "TaskStopped",
     "TiflowError",
@@ -108,7 +102,7 @@ __all__ = [
     "Workflow",
     "__version__",
     "as_completed",
-    "cluster",
+    "connect",
     "current",
     "gather",
     "load_job",
@@ -122,9 +116,6 @@ __all__ = [
 
 #: names that tasks and job masters use; they are loaded without the client
 _WITHOUT_CLIENT = {
-    "Limits": "tiflow.spec.model",
-    "PlacementPolicy": "tiflow.spec.model",
-    "RetryPolicy": "tiflow.spec.model",
     "Future": "tiflow.python.future",
     "Task": "tiflow.sdk.task",
     "TaskStopped": "tiflow.errors",
@@ -132,7 +123,7 @@ _WITHOUT_CLIENT = {
     **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.sdk.waiting"),
     **dict.fromkeys(("Workflow", "workflow", "sleep", "signal"), "tiflow.sdk.workflow"),
     **dict.fromkeys(("CurrentStep", "current"), "tiflow.replay.perform"),
-    **dict.fromkeys(("TaskFailed", "TiflowError"), "tiflow.errors"),
+    **dict.fromkeys(("RemoteError", "TaskFailed", "TiflowError"), "tiflow.errors"),
     **dict.fromkeys(("FailedPrecondition", "InvalidArgument", "NotFound"), "tiflow.errors"),
     **dict.fromkeys(("OutcomeUnknown", "ResourceExhausted", "Unavailable"), "tiflow.errors"),
     "JobInfo": "tiflow.views.records",

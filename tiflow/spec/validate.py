@@ -25,7 +25,6 @@ from tiflow.spec.model import (
     STDLIB,
     TASK_FILES_MAX,
     TASKS_PER_JOB_MAX,
-    Call,
     Command,
     Framework,
     GroupSpec,
@@ -98,8 +97,8 @@ def _check_one(spec: JobSpec) -> None:
     if (tasks := sum(group.count for group in spec.groups)) > TASKS_PER_JOB_MAX:
         raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
     if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
-        reason = 'cancels the groups with on = "failure" before they can run; remove it, or use {other}'
-        raise InvalidField("max_failures", reason, 1, other="on_failure")
+        reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
+        raise InvalidField("max_failures", reason, 1)
 
 
 def check_regex_count(groups: Sequence[GroupSpec]) -> None:
@@ -159,20 +158,19 @@ def _check_work(group: GroupSpec, at: str) -> None:
             raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
     if group.setup and (len(group.setup) > FUNCTION_CHARS_MAX or not _is_function(group.setup)):
         raise InvalidField(f"{at}setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
+    if isinstance(work, Python):
+        check_fields(work.program, f"{at}program.")
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:
             raise InvalidField(
                 f"{at}argv", 'is empty; write a program and its arguments, for example ["sh", "-c", "date"]'
             )
     elif isinstance(work, Python):
-        by_name = not (work.pickled or work.durable)  # a durable one may be pickled in its `code`
+        by_name = not (work.functions or work.durable)  # a durable one may be pickled in its `code`
         if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
                 f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
-    elif isinstance(work, Call):
-        if not work.functions or not group.items:
-            raise InvalidField(f"{at}functions", "calls need functions and items")
     elif bool(group.items) != bool(work.kind):
         raise InvalidField(f"{at}items", "must be set for workers, as their configs, and not for a job master")
     elif not work.kind:
@@ -279,12 +277,12 @@ def check_files(group: GroupSpec, at: str = "") -> None:
             raise InvalidField(f"{at}inputs", "must be a group in after; add it there", source.group)
     stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
     if stdins > 1:
-        raise InvalidField(f"{at}stdin", "conflicts with {other}; remove one of them", other="stdin_file")
+        raise InvalidField(f"{at}stdin", "cannot be both a text and a file; remove one of them")
     if stdins and not isinstance(work, Command):
         raise InvalidField(f"{at}stdin", "only commands have it; pass the data as an item, or in inputs")
     if "\0" in files.stdin_file:
         raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
-    for pattern in files.inputs if isinstance(work, Call | Framework) else ():
+    for pattern in files.inputs if group.is_attached or isinstance(work, Framework) else ():
         if placeholders.has_any(pattern):
             raise InvalidField(f"{at}inputs", "pools and long-running jobs have no items; name the files", pattern)
 

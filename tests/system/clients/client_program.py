@@ -9,7 +9,6 @@ from pathlib import Path
 from shop.prices import price
 
 import tiflow
-import tiflow.aio
 import tiflow.client
 
 
@@ -25,8 +24,7 @@ def double(value):
 
 
 async def with_asyncio():
-    async with tiflow.aio.Client() as client:
-        return len(await client.executors())
+    return await (await double.astart(1))
 
 
 def refusal(function, *args, **options) -> str:
@@ -41,8 +39,8 @@ for module in pkgutil.walk_packages(tiflow.client.__path__, "tiflow.client."):
     if module.name != "tiflow.client.shipping.stale_lock":  # optional
         import_module(module.name)
 
-with tiflow.cluster() as cluster:
-    client, large = cluster.client, os.urandom(2 << 20)
+with tiflow.connect() as client:
+    large = os.urandom(2 << 20)
     with client.executor(working_dir=".", inputs=["data/**/*.bin"]) as pool:
         found = pool.submit(read, Path("data", "deep", "large.bin")).result()
     assert read.submit(Path("main.py")).result()[0] == 7
@@ -63,8 +61,8 @@ with tiflow.cluster() as cluster:
     client.schedules.delete("nightly")
     assert job.id in [one.id for one in client.list()]
     assert client.diagnose().findings
-    assert asyncio.run(with_asyncio()) == 1
+    assert asyncio.run(with_asyncio()) == 2
 
 for name in [name for name in os.environ if name.startswith("TIFLOW_")]:
     del os.environ[name]
-print(refusal(tiflow.cluster, local=True))
+print(refusal(tiflow.connect, local=True))

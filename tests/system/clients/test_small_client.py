@@ -133,14 +133,14 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
     assert run("-m", "tiflow").stderr.endswith("needs more than tiflow-client; run `pip install tiflow`\n")
     assert "tiflow.testing needs more than tiflow-client" in run("-c", "import tiflow.testing").stderr
     with_certificate = (
-        f"import tiflow; tiflow.Client(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
+        f"import tiflow; tiflow.connect(cert_path={cluster.tls.cert_path!r}, key_path={cluster.tls.key_path!r})"
     )
     assert "run `pip install cryptography`, or use a token" in run("-c", with_certificate).stderr
 
 
 def test_commands_work_or_refuse_without_what_windows_lacks(cluster: Cluster, tmp_path: Path):
     of_linux = " ".join(one.name for one in map(Requirement, dependencies(REPOSITORY)) if one.marker)
-    code = AS_ON_WINDOWS + "import tiflow.aio, tiflow.client.public, tiflow.testing" + COMMANDS
+    code = AS_ON_WINDOWS + "import tiflow.client.public, tiflow.testing" + COMMANDS
 
     done = runner(cluster, tmp_path, sys.executable)("-c", code, of_linux, *OF_CLIENTS, *OF_SERVERS)
 

@@ -37,7 +37,7 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
@@ -72,7 +72,7 @@ class Callers:
         own = (
             {"token": proof} if isinstance(proof, str) else {"cert_path": proof.cert_path, "key_path": proof.key_path}
         )
-        return self._stack.enter_context(tiflow.Client(self.follower, ca_path=self.guest.ca_path, **own))
+        return self._stack.enter_context(tiflow.connect(self.follower, ca_path=self.guest.ca_path, **own))
 
     def walk(self, proof: str | Tls, address: str, bodies: dict[str, bytes] | None = None) -> dict[str, str]:
         """Return the status of each method. The default body is invalid, so a call that passes changes nothing."""

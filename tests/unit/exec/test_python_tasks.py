@@ -66,7 +66,6 @@ async def test_a_failed_task_reports_its_exception_and_its_log_has_the_traceback
         ("tasks:nothing", "module 'tasks' has no function 'nothing'"),
         ("nowhere:f", "module 'nowhere' cannot be imported: ModuleNotFoundError: No module named 'nowhere'"),
         ("tasks", "function 'tasks': must be MODULE:FUNCTION"),
-        ("tasks:odd", "the result, of type Odd, cannot be pickled: ZeroDivisionError: division by zero"),
     ],
 )
 async def test_an_error_that_a_retry_cannot_fix_is_final(start, leader, tasks, function, error):
@@ -79,6 +78,16 @@ async def test_an_error_that_a_retry_cannot_fix_is_final(start, leader, tasks, f
     assert end.kind == "failed"
     assert end.final
     assert end.error.startswith(error)
+
+
+async def test_a_result_that_cannot_be_pickled_fails_its_task(start, leader, tasks):
+    await start(leader)
+
+    leader.assign(python(1, "tasks:odd", path=[tasks]))
+    await leader.until(lambda: leader.ends())
+
+    (end,) = leader.ends().values()
+    assert end.error == "ZeroDivisionError: division by zero; the result, of type Odd, cannot be pickled"
 
 
 async def test_a_crash_fails_only_the_task_that_crashed(start, leader, tasks):
@@ -266,11 +275,11 @@ async def test_a_new_job_imports_the_current_modules_in_its_path_before_standard
 # ---- worker processes
 
 
-async def test_a_worker_process_serves_one_job_and_is_reused_for_its_next_tasks(start, leader, tasks):
+async def test_a_worker_process_without_a_program_serves_the_tasks_of_one_job(start, leader, tasks):
     await start(leader)
 
     for placement in range(1, 7):
-        leader.assign(python(placement, "tasks:pid", 3, path=[tasks], job_uid=placement % 2))
+        leader.assign(python(placement, "tasks:pid", 3, path=[tasks], job_uid=1 + placement % 2))
         await leader.until(lambda placement=placement: len(leader.ends(placement)) == 3)
 
     odd, even = ({pid for p in range(start, 7, 2) for pid in leader.results(p).values()} for start in (1, 2))

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from tiflow.base.clock import SystemClock
 from tiflow.base.ids import submission_token
-from tiflow.client.calls.own_modules import OwnModules
 from tiflow.client.calls.pool_future import PoolFuture, SentGroup, set_outcome
 from tiflow.client.calls.pool_inputs import Inputs, PendingCall
 from tiflow.client.calls.pool_output import ShownOutput, name_of
@@ -27,18 +26,22 @@ from tiflow.client.calls.tally import Tally
 from tiflow.client.calls.unread import Unread
 from tiflow.client.display import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
+from tiflow.client.shipping import program
 from tiflow.client.shipping.refs import Attachments, Handle, Packed, Packer, of_outcome
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import (
     NotFound,
     OutcomeUnknown,
     Rejected,
+    RemoteError,
     ResourceExhausted,
     TaskFailed,
     TiflowError,
     Unavailable,
 )
 from tiflow.python import calls, hints, pickler
+from tiflow.python.encoding import call_item
+from tiflow.python.raised import InitializerFailed
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
@@ -50,9 +53,11 @@ from tiflow.spec.model import (
     POOL_GROUPS_MAX,
     SPEC_BYTES_MAX,
     Blob,
-    Call,
     GroupSpec,
     JobSpec,
+    Program,
+    Python,
+    decode_exception,
     decode_results,
 )
 from tiflow.spec.validate import check_job
@@ -100,7 +105,7 @@ class PoolJob:
             masters: The channel to the masters.
             executors: The channels to the executors.
             spec: Description of the job, without groups.
-            template: Fields that all groups have in common. Its work is a `Call`.
+            template: Fields that all groups have in common. Its work is an attached `Python`.
             max_workers: Maximum number of calls that run at the same time.
             upload: Has the blobs of `template`, and is kept until the pool ends.
             show_output: Print the output of the calls in this process.
@@ -108,9 +113,9 @@ class PoolJob:
         self.unread = Unread()  #: a connection replaces it with its own before the first call
         self.tally = Tally()  #: empty outside of notebooks, because counting takes time
         self._masters = masters
-        assert isinstance(template.work, Call)
+        assert isinstance(template.work, Python)
         self._template, self._work = template, template.work
-        self._own_modules = OwnModules(self._work.path, template.files.working_dir if template.files else "")
+        self._path = program.import_path()
         check_job(spec)
         with submission_token() as token:
             job = masters.call(api.SubmitJob(spec, token, SystemClock().now_ms(), own_task()))
@@ -461,7 +466,7 @@ class PoolJob:
         """Combine pending calls into a group. Return None if all of them were canceled."""
         functions: dict[bytes, int] = {}
         names: list[str] = []
-        items: list[tuple[int, bytes]] = []
+        items: list[object] = []
         futures: list[PoolFuture] = []
         size, attachments = len(self._main), Attachments()
         while self._pending and len(items) < min(self._free, GROUP_TASKS_MAX) and size < GROUP_BYTES:
@@ -479,7 +484,7 @@ class PoolJob:
             if call.packed:
                 attachments.add(call.blobs, len(items))
                 packed += call.packed
-            items.append((functions.setdefault(call.function, len(functions)), call.arguments))
+            items.append(call_item(functions.setdefault(call.function, len(functions)), call.arguments))
             futures.append(call.future)
             names.append(call.name)
         if not futures:
@@ -494,11 +499,17 @@ class PoolJob:
         return replace(
             self._template,
             name=group.name,
-            work=replace(self._work, functions=tuple(functions), main=self._main, path=self._own_modules.path()),
+            work=replace(self._work, functions=tuple(functions), main=self._main, program=self._program()),
             count=len(items),
             items=items_encode(items),
             attachments=self._template.attachments + attachments.result(),
         )
+
+    def _program(self) -> Program:
+        current = program.current(self._path)
+        if self._work.initializer:  # as in a process pool, other calls must not see what it has done
+            return replace(current, id="")
+        return current
 
     def _send_cancels(self, to_cancel: list[tuple[str, int]]) -> None:
         for name, start, stop in _ranges(sorted(to_cancel)):
@@ -577,14 +588,13 @@ class PoolJob:
         if group is None:
             return
         values = decode_results(row.results) if row.results else [b""] * (row.stop - row.start)
+        if row.exception:
+            values = [decode_exception(row.exception)] * (row.stop - row.start)
         for index, value in enumerate(values, start=row.start):
             future = group.futures.get(index)
             if future is None:  # the call was canceled, or the row was received twice
                 continue
-            if row.outcome != "succeeded" and row.error.startswith(calls.THE_INITIALIZER):
-                self._mark_broken(row.error)
-                self._cancel_job()
-            elif row.outcome != "succeeded":
+            if row.outcome != "succeeded" and not row.exception:
                 error = hints.with_own_versions(row.error or row.outcome)
                 self._resolve(future, TaskFailed(error, self.id, row.group, index))
             elif isinstance(value, bytes):
@@ -602,6 +612,10 @@ class PoolJob:
                 set_outcome(future, outcome)
         except InvalidStateError:
             return  # canceled, or stopped
+        except InitializerFailed as error:
+            self._mark_broken(str(error))
+            self._cancel_job()
+            return
         self._clean_up(future)
 
     def _mark_running(self, future: PoolFuture) -> bool:
@@ -674,7 +688,7 @@ class PoolJob:
     def _leave(self, kept: Kept) -> Handle[Any] | None:
         """Turn a result into a blob, so that it goes from executor to executor. Return None if that fails."""
         upload, blob = self._packer.upload.another(), Blob(kept.sha256, kept.size_bytes)
-        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt, calls.SUCCESS)
+        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt)
         if kept.url or (lease := upload.blobs.adopt(upload.project, blob, result)) is None:
             return None
         lease.outlives_client = True  # as the result of a future does
@@ -682,7 +696,7 @@ class PoolJob:
         return of_outcome(blob, upload)
 
     def _fetch_one(self, kept: Kept, future: PoolFuture) -> None:
-        left = self._leave(kept) if future.is_input and kept.size_bytes > LEFT_BYTES_MIN else None
+        left = self._leave(kept) if future.is_input and not kept.error and kept.size_bytes > LEFT_BYTES_MIN else None
         if left is not None:
             self._left.add(future)
         with self._fetched:
@@ -692,7 +706,9 @@ class PoolJob:
             self._fetching_bytes += kept.size_bytes
         try:
             fetched = left or self._fetcher(kept, self._stop)
-            if isinstance(fetched, str):
+            if isinstance(fetched, str) and kept.error:
+                self._resolve(future, RemoteError(kept.error))
+            elif isinstance(fetched, str):
                 self._resolve(future, TaskFailed(fetched, self.id, kept.group, kept.index))
             elif fetched is not None:  # else the call runs again
                 self._resolve(future, fetched)
