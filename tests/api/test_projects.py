@@ -25,7 +25,7 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
 
     file = tmp_path / "job.toml"
     file.write_text('argv = ["sleep", "600"]\ncount = 20\nproject = "team"\n')
-    cluster.cli("job", "submit", str(file), "--id", "first", check=True)
+    cluster.cli("job", "run", "-d", str(file), "--id", "first", check=True)
     client = cluster.client()
     eventually(lambda: client.get("team:first").running)
     assert client.get("team:first").running == 1, "there are two slots, and the quota is one"
@@ -33,11 +33,11 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
         "project team has reached its quota of 1 slots" in cluster.cli("job", "get", "team:first", check=True).stdout
     )
 
-    refused = cluster.cli("job", "submit", str(file), "--id", "second")
+    refused = cluster.cli("job", "run", "-d", str(file), "--id", "second")
     assert (refused.returncode, "1 jobs have not ended, and its quota is 1 jobs" in refused.stderr) == (6, True)
     unknown = file.read_text().replace("team", "unknown")
     file.write_text(unknown)
-    assert cluster.cli("job", "submit", str(file)).returncode == 3
+    assert cluster.cli("job", "run", "-d", str(file)).returncode == 3
     assert cluster.cli("project", "delete", "team").returncode == 5
     client.cancel("team:first")
     eventually(lambda: client.get("team:first").ended)

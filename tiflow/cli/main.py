@@ -24,7 +24,6 @@ from tiflow.errors import FailedPrecondition, TiflowError
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-    from click.shell_completion import CompletionItem
 
 COMMANDS = {
     "Run work": {
@@ -136,7 +135,6 @@ class Root(LazyGroup, Command):
     def invoke(self, ctx: click.Context) -> Any:
         with _exit_on_broken_pipe():
             return super().invoke(ctx)
-
 
     def summaries(self) -> dict[str, dict[str, str]]:
         found = super().summaries()

@@ -16,7 +16,6 @@ from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_duration_ms
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.connection import Connection
-from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
@@ -162,10 +161,7 @@ class Job(Generic[R_co]):
                 job = self._wait_until(min(deadline_s, time.monotonic() + PROGRESS_POLL_S))
                 yield job
 
-        first = self.info()
-        if first.long_running:
-            return follow_members(states(first))
-        return follow(states(first), lambda: self.info().waiting)
+        return follow(states(self.info()))
 
     def as_future(self) -> Future[R_co]:
         """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""

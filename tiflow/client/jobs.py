@@ -18,7 +18,6 @@ from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import ClusterMethods
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.connection import Connection
-from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.fetch import Fetcher, Kept
 from tiflow.client.files import FileList, TaskFile, list_files
@@ -290,7 +289,7 @@ class JobMethods(ClusterMethods, Connection):
         if not progress:
             return deque(states, maxlen=1)[0]
         states = chain([first := next(states)], states)
-        return follow_members(states) if first.long_running else follow(states, lambda: self.get(id).waiting)
+        return follow(states)
 
     def _states(self, id: str, timeout_s: float | None, *, with_members: bool = False) -> Iterator[JobInfo]:
         """Yield states of a job until it has ended. Raises the errors of `wait`. The updates of a watch lack the

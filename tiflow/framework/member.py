@@ -235,7 +235,7 @@ class JobMaster(Member):
 
     worker: ClassVar[type[Worker] | None] = None  #: class of the workers
     kinds: ClassVar[Mapping[str, type[Worker]]] = {}  #: classes by kind, for jobs with several kinds of workers
-    #: keys of the config that `tiflow job update` and `tiflow job submit --from` may change; None means all. Leave
+    #: keys of the config that `tiflow job update` and `tiflow job run -d --from` may change; None means all. Leave
     #: out those on which the meaning of checkpoints depends
     updatable: ClassVar[Sequence[str] | None] = None
 

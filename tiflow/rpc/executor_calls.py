@@ -7,7 +7,7 @@ same uid. So each call names its executor, and others refuse it.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import grpc
 
@@ -137,5 +137,3 @@ def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) ->
     if started > 1 and not attempt:
         why += f"; that was attempt {started}, and `tiflow job logs --attempt N` shows an earlier one"
     return NoOutputReason(why, is_empty)
-
-

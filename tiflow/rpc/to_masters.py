@@ -27,6 +27,7 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
@@ -150,6 +151,7 @@ class MasterChannel:
             Unavailable: No master could process the request.
             OutcomeUnknown: A write may or may not have taken effect.
         """
+        refuse_in_workflow()
         kind, data, write = type(request), api.encode_request(request), not request.reads
         attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:
@@ -397,7 +399,7 @@ class _Attempts:
             return Unavailable(f"the masters at {listed} cannot process the request: {why}")
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
-        remedy = f"see `tiflow config view {context}`" if context else "check these addresses"
+        remedy = "see `tiflow config list -o wide`" if context else "check these addresses"
         if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
             if not os.environ.get("TIFLOW_MASTER_ADDRS"):
                 remedy = "name its masters in TIFLOW_MASTER_ADDRS"

@@ -48,7 +48,7 @@ def changed_keys(old: JobSpec, new: JobSpec) -> tuple[str, ...]:
     if fixed := [key for key in others if key not in _UPDATABLE]:
         raise FailedPrecondition(
             f"{', '.join(fixed)}: cannot change in an existing job; `tiflow job cancel {shown(old.id)}`, then "
-            f"`tiflow job submit FILE --from {shown(old.id)}` continues its work in a new one"
+            f"`tiflow job run -d FILE --from {shown(old.id)}` continues its work in a new one"
         )
     config = [f"config.{key}" for key in differing_keys(_config(old), _config(new))]
     return (*config, *_differing_fields(before.retry, after.retry), *others)

@@ -16,9 +16,9 @@ _PROBLEMS = {
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
     "stopped": ("cannot continue after the restore", "job get", "job list --state paused"),
-    "failed": ("failed", "job errors", "job list --state failed"),
-    "failing": ("is failing", "job errors", "job list --state running"),
-    "waiting": ("waits", "job explain", "job list"),
+    "failed": ("failed", "job get", "job list --state failed"),
+    "failing": ("is failing", "job get", "job list --state running"),
+    "waiting": ("waits", "job get", "job list"),
 }
 
 
@@ -63,13 +63,13 @@ def _storage(overview: ClusterOverview) -> Iterator[Alert]:
     database = overview.metadata
     if database.archive_error:
         text = f"the archive of the leader has an error: {database.archive_error}"
-        yield Alert(WARNING, "archive", text, "tiflow cluster status")
+        yield Alert(WARNING, "archive", text, "tiflow status -o wide")
     if database.state == "unavailable":
         text = f"the metadata database is down; jobs run, but none expire from the masters: {database.error}"
-        yield Alert(WARNING, "metadata", text.removesuffix(": "), "tiflow cluster status")
+        yield Alert(WARNING, "metadata", text.removesuffix(": "), "tiflow status -o wide")
     elif database.has_backlog:
         text = f"the metadata database has a backlog of {describe_backlog(database)}; these jobs do not expire"
-        yield Alert(WARNING, "metadata", text, "tiflow cluster status")
+        yield Alert(WARNING, "metadata", text, "tiflow status -o wide")
     if database.backup_error:
         yield Alert(
             WARNING, "backup", f"the last backup failed: {database.backup_error}", "tiflow cluster backup FILE"
@@ -86,7 +86,7 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
         join += " --open-join"
     is_drained = overview.executors["draining"] or overview.executors["drained"]
     text, command = (
-        ("all executors are drained", "tiflow executor undrain NAME")
+        ("all executors are drained", "tiflow executor drain --undo NAME")
         if is_drained
         else ("no executor is alive", join)
     )
@@ -115,7 +115,7 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.hold is not None:
         names = ", ".join(overview.hold.unconfirmed)
         text = f"hold: {describe_hold(overview.hold)}" + (f"; not confirmed by {names}" if names else "")
-        yield Alert(WARNING if names else INFO, "hold", text, "tiflow cluster status")
+        yield Alert(WARNING if names else INFO, "hold", text, "tiflow status -o wide")
     if overview.format and not overview.stale and (upgrade := pending_upgrade(overview.format, overview.masters)):
         command = "tiflow raft status -o wide" if obstacles(upgrade) else "tiflow cluster finalize-upgrade"
         yield Alert(INFO, "upgrade", f"upgrade {describe_upgrade(upgrade)}", command)

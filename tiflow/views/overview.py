@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import ClusterInfo, Explanation, HoldInfo, MasterInfo, MetadataInfo
+from tiflow.views.records import Explanation, HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
@@ -102,8 +102,6 @@ class RaftHealth(Struct, frozen=True):
     trouble: str  #: why the cluster cannot schedule; "" if it can
     warnings: tuple[str, ...]
     masters: tuple[MasterInfo, ...]
-
-
 
 
 class Dashboard(Struct, frozen=True):

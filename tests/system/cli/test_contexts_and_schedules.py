@@ -46,7 +46,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
             return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
 
     monkeypatch.chdir(cluster.directory)
-    for line in ("job submit job.toml", "job run job.toml", "schedule create {} --cron @yearly --file job.toml"):
+    for line in ("job run -d job.toml", "job run job.toml", "deploy job.toml --id {} --cron @yearly "):
         assert project(line.format("p")) == "research"
         assert project(line.format("q") + " --set project=default") == "default"
 
@@ -70,7 +70,7 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
         "allow",
         True,
     ]
-    (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
+    (cluster.directory / "new.toml").write_text('argv = ["false"]\nretries = 0\n')
     run("update research:s --file new.toml")
     second = client.schedules.trigger("research:s")
     assert second.wait(timeout_s=60).project == "research"

@@ -65,17 +65,17 @@ def test_output_does_not_replace_links_and_pipes(run: Run, monkeypatch: pytest.M
 
 
 def test_a_dash_is_stdout_or_refused(run: Run):
-    assert run("job timeline done --chrome -")[0].startswith(b'{"traceEvents"')
-    for line in ("cluster backup", "raft backup data", "job files done --to"):
+    assert run("job history done --chrome -")[0].startswith(b'{"traceEvents"')
+    for line in ("cluster backup", "cluster backup --offline data", "job files done --to"):
         assert b"cannot be stdout" in run(f"{line} -", 2)[1]
-    for line in ("doctor --bundle", "job results done --output", "job files done --to", "job timeline done --chrome"):
+    for line in ("doctor --bundle", "job results done --output", "job files done --to", "job history done --chrome"):
         assert b"is empty" in run(f"{line} ''", 2)[1]
     run("job run job.toml --output - -o yaml --dry-run", 2)
 
 
 def test_tasks_that_were_never_placed_are_not_read(run: Run, cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     client, (executor,), tasks = cluster.client(), cluster.executors, tiflow.Client.tasks
-    run("job submit job.toml --id big --set count=10000000")
+    run("job run -d job.toml --id big --set count=10000000")
     eventually(lambda: list(client.logs("big")), retry=(tiflow.NotFound,))
     client.cancel("big")
     client.wait("big")
@@ -94,7 +94,7 @@ def test_a_limited_token_learns_that_it_sees_only_some_tasks(run: Run, cluster: 
     client = cluster.client()
     client.projects.set("other")
     token = client.tokens.create("ada", "viewer", projects=["other"])
-    assert b"only the tasks of your projects (other)" in run(f"executor tasks {cluster.executors[0]}", token=token)[1]
+    assert b"only the tasks of your projects (other)" in run(f"executor get {cluster.executors[0]}", token=token)[1]
 
 
 @pytest.mark.parametrize("line", ["events -f --job done --tail 1", "job logs long -f"])
@@ -115,7 +115,7 @@ def test_waiting_outlasts_an_outage(run: Run, cluster: Cluster, monkeypatch: pyt
     id, client, warnings, waits = line.split()[1], cluster.client(), [], []
     Path("job.toml").write_text('argv = ["true"]\nselectors = ["nowhere"]')
     if id != "run":
-        run(f"job submit job.toml --id {id}")
+        run(f"job run -d job.toml --id {id}")
     monkeypatch.setattr(connection, "echo", lambda text, err: warnings.append(text))
     for owner, name in ((tiflow.Client, "_watch"), (LogPrinter, "follow_tasks")):
         real = getattr(owner, name)

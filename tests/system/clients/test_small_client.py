@@ -41,11 +41,19 @@ for command in sys.argv[1:]:
 """
 OF_CLIENTS = (
     *("status", "whoami", "job run job.toml", "job list", "executor list", "raft status", "top --once", "events"),
-    *("schedule list", "cert ca certs", "token generate", "status -o yaml"),
+    *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
 )
 OF_SERVERS = (
-    *("dev", "master", "executor", "cluster backup b", "cluster backup verify b", "raft log .", "raft backup . b"),
-    *("metadata status", "metadata migrate", "doctor --data-dir ."),
+    *(
+        "dev",
+        "master",
+        "executor",
+        "cluster backup b",
+        "cluster backup --verify b",
+        "raft log .",
+        "cluster backup --offline . b",
+    ),
+    *("metadata migrate --check", "metadata migrate", "doctor --data-dir ."),
 )
 
 
@@ -67,9 +75,9 @@ def make_project(directory: Path) -> Path:
         "data/deep/large.bin": "x" * (9 << 20),
         "bin/count.sh": '#!/bin/sh\nwc -c "$1"\n',
         "pyproject.toml": '[project]\nname = "shop"\nversion = "1"\ndependencies = []',
-        "job.toml": 'type = "command"\nargv = ["bin/count.sh", "{item}"]\nresult = "stdout"\nworking-dir = "."\n'
+        "job.toml": 'argv = ["bin/count.sh", "{item}"]\nresult = "stdout"\nworking-dir = "."\n'
         'items-glob = "data/**/*.bin"\ninputs = ["{item}"]',
-        "nightly.toml": 'type = "command"\nargv = ["/bin/ls", "{item}"]\nitems-glob = "/usr/*"',
+        "nightly.toml": 'argv = ["/bin/ls", "{item}"]\nitems-glob = "/usr/*"',
     }.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)

@@ -9,10 +9,8 @@ import pytest
 
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
-from tiflow.spec.model import PlacementPolicy, RetryPolicy
 
 WORK = [str(Path(marks.__file__).parent)]
-ONCE = RetryPolicy(attempts=1)
 
 NewCluster = Callable[..., Cluster]
 
@@ -37,7 +35,7 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
 ):
     cluster = new_cluster(masters=3, executors=2, slots=2)
     client = cluster.client()
-    spread = PlacementPolicy(max_per_executor=2)
+    spread = {"max_per_executor": 2}
     job = client.run_python("marks:slow", [600] * 4, path=WORK, placement=spread, id="long")
     eventually(lambda: tasks_per_executor(cluster, "long") == {"e1": 2, "e2": 2})
 
@@ -57,7 +55,7 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
     assert "1 of 2 are draining" in reason.summary
 
     def shown() -> str:
-        return cluster.cli("job", "explain", "long", check=True).stdout.replace("\n", " ")
+        return cluster.cli("job", "get", "long", check=True).stdout.replace("\n", " ")
 
     assert "max-per-executor" in shown()
     eventually(lambda: client.explain("long")[0].summary in shown())  # the reason changes after 10 s
@@ -73,11 +71,11 @@ def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere
 ):
     cluster = new_cluster(masters=1, executors=2, slots=2)
     client, path = cluster.client(), str(tmp_path / "marks")
-    one_each = PlacementPolicy(max_per_executor=1)
+    one_each = {"max_per_executor": 1}
     stubborn = client.run_command(
-        ["sh", "-c", "trap '' TERM; echo on; sleep 600 & wait; sleep 600"], count=2, retry=ONCE, placement=one_each
+        ["sh", "-c", "trap '' TERM; echo on; sleep 600 & wait; sleep 600"], count=2, retries=0, placement=one_each
     )
-    polite = client.run_python("marks:hold", [[path, 600]] * 2, path=WORK, retry=ONCE)
+    polite = client.run_python("marks:hold", [[path, 600]] * 2, path=WORK, retries=0)
     eventually(lambda: tasks_per_executor(cluster, stubborn.id) == {"e1": 1, "e2": 1})
     eventually(lambda: tasks_per_executor(cluster, polite.id) == {"e1": 1, "e2": 1})
 
@@ -103,7 +101,9 @@ def test_an_idle_executor_is_drained_at_once_and_invalid_drains_are_refused(clus
     assert "is drained" in cluster.cli("executor", "drain", "e1", "--deadline", "0s", "--wait", check=True).stdout
     assert client.run_command(["true"], count=4).wait(timeout_s=20).succeeded == 4
     assert client.executors()[0].running == 0
-    assert json.loads(cluster.cli("executor", "undrain", "e1", "--json", check=True).stdout)["state"] == "alive"
+    assert (
+        json.loads(cluster.cli("executor", "drain", "--undo", "e1", "--json", check=True).stdout)["state"] == "alive"
+    )
     assert client.undrain("e1").state == "alive"
     missing = cluster.cli("executor", "drain", "e9")
     assert (missing.returncode, missing.stdout) == (3, "")
@@ -123,7 +123,7 @@ def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
     eventually(lambda: tasks_per_executor(cluster, "fitting") == {"e1": 2, "e2": 2})
     assert client.run_python("marks:echo", [1, 2], path=WORK).wait(timeout_s=20).succeeded == 2, "slots are free"
 
-    reasons = json.loads(cluster.cli("job", "explain", "hungry", "--json", check=True).stdout)
+    reasons = json.loads(cluster.cli("job", "get", "hungry", "--json", check=True).stdout)
     assert reasons[0]["summary"] == "main: 8 of 8 tasks wait: needs gpu=3: 0 of 2 executors have it"
     assert client.get("fitting").waiting == ("main: 5 of 9 tasks wait: 2 of 2 have no gpu=1 free",)
     capacity = listed(cluster, "e1")["capacity"]

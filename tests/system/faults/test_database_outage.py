@@ -148,7 +148,7 @@ def test_a_database_may_be_started_after_the_masters(
     ids = [client.run_command(["true"]).wait(timeout_s=20).id for _ in range(3)]
     eventually(lambda: metadata(client).state == "unavailable", within_s=20)
     assert "Can't connect to MySQL server" in metadata(client).error
-    assert "secret" not in cluster.cli("cluster", "status", check=True).stdout
+    assert "secret" not in cluster.cli("status", "-o", "wide", check=True).stdout
     assert [job.id for job in client.list()] == ids[::-1]
     own_server.start()
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)

@@ -199,15 +199,15 @@ def test_a_canceled_job_continues_from_its_checkpoints(shared: Cluster):
         assert job.handle.wait(timeout_s=30).state == "canceled"
         job.change()
         refused = shared.cli("job", "resume", job.handle.id)
-        assert (refused.returncode, f"`tiflow job restart {job.handle.id}`" in refused.stderr) == (5, True)
+        assert (refused.returncode, f"`tiflow job retry {job.handle.id}`" in refused.stderr) == (5, True)
 
-        shared.cli("job", "restart", job.handle.id, check=True)
+        shared.cli("job", "retry", job.handle.id, check=True)
 
         job.wait_running()
         job.assert_exact()
         assert set(job.attempts().values()) == {2}
 
-        shared.cli("job", "restart", job.handle.id, "worker-1", check=True)
+        shared.cli("job", "retry", job.handle.id, "--task", "worker-1", check=True)
         eventually(lambda: job.attempts()["worker-1"] == 3 and job.all_run(), within_s=20)
         assert sum(job.attempts().values()) == 2 * (WORKERS + 1) + 1, "the others were not restarted"
 
@@ -221,7 +221,7 @@ def test_a_job_that_reaches_its_targets_returns_the_totals(shared: Cluster):
         (result,) = [result for result in job.handle.results() if result.group == "master"]
         assert result.value == {"workers": WORKERS, "ended": WORKERS, "tick": 20 * WORKERS, "count": 10 * WORKERS}
         assert {member.state for member in job.members().values()} == {"succeeded"}
-        refused = shared.cli("job", "restart", job.handle.id)
+        refused = shared.cli("job", "retry", job.handle.id)
         assert (refused.returncode, "its job master has finished; submit it again" in refused.stderr) == (5, True)
 
 
@@ -262,7 +262,7 @@ def test_masters_serve_the_routes_and_metrics_of_a_job(shared: Cluster):
 def test_a_job_of_an_unknown_type_waits_and_the_reason_is_shown(shared: Cluster):
     job = shared.client().run_job("nonsense", {}, id="n")
 
-    text = eventually(lambda: shared.cli("job", "explain", job.id).stdout)
+    text = eventually(lambda: shared.cli("job", "get", job.id).stdout)
 
     assert "job-type.nonsense" in text
     assert "0 of 1" in text

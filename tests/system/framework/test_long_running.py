@@ -53,11 +53,11 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
     with FakeJob(cluster) as job:
         job.assert_exact()
         old = job.handle
-        assert "both jobs would do the same work" in cluster.cli("job", "submit", "--from", old.id).stderr
+        assert "both jobs would do the same work" in cluster.cli("job", "run", "-d", "--from", old.id).stderr
         old.cancel()
         old.wait()
 
-        cluster.cli("job", "submit", "--from", old.id, "--id", "new", check=True)
+        cluster.cli("job", "run", "-d", "--from", old.id, "--id", "new", check=True)
         for again in (("submit", "--from"), ("restart",)):
             assert "job new already continues" in cluster.cli("job", *again, old.id).stderr
         old.delete()
@@ -112,7 +112,7 @@ def test_workers_are_spread_again_after_a_rolling_restart_and_after_a_drain(new_
 
         cluster.cli("executor", "drain", "e1", "--wait", check=True)
         job.wait_running()
-        cluster.cli("executor", "undrain", "e1", check=True)
+        cluster.cli("executor", "drain", "--undo", "e1", check=True)
         eventually(lambda: spread() == {"e1": 2, "e2": 2})
         job.assert_exact()
 
@@ -129,8 +129,7 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
     cluster = new_cluster(masters=1, executors=2, slots=3, metadata_url=url, executor_config=types)
     server = url.rpartition("/")[0]
     config = {"source": f"{server}/shop", "target": f"{server}/shop_copy", "table": "orders"}
-    retry = tiflow.RetryPolicy(backoff_s=0.1, backoff_max_s=0.1)
-    job = cluster.client().run_job("mirror", config, path=[MIRROR], retry=retry)
+    job = cluster.client().run_job("mirror", config, path=[MIRROR], backoff=0.1, backoff_max=0.1)
 
     def change() -> None:
         sql(f"UPDATE shop.orders SET amount = amount + 1 WHERE id IN {tuple(rng.sample(range(100_000), 50))}")

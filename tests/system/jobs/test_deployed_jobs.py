@@ -228,10 +228,10 @@ def test_schedules_of_job_files_are_left_alone(cluster: Cluster):
 
 
 def test_arguments_are_json_or_strings(cluster: Cluster):
-    done = cluster.cli("job", "start", "echo", "--wait", "--", "-1", "a b", '"2"', "x/?y=1", 'k={"a": [null]}', "e=")
+    done = cluster.cli("job", "run", "echo", "--", "-1", "a b", '"2"', "x/?y=1", 'k={"a": [null]}', "e=")
 
     assert json.loads(done.stdout) == [[-1, "a b", "2", "x/?y=1"], {"k": {"a": [None]}, "e": ""}]
-    assert "is not valid JSON" in cluster.cli("job", "start", "echo", "{a: 1}").stderr
+    assert "is not valid JSON" in cluster.cli("job", "run", "-d", "echo", "{a: 1}").stderr
 
 
 def test_a_sleep_is_no_waiting_time_in_the_metrics(cluster: Cluster):
@@ -277,7 +277,7 @@ def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster
             ("job", "mail", "running", "", ""),
         ]
         assert http.all(f"jobs/{id}/steps?page_size=3", "steps", "number") == ["1", "2", "3", "4"]
-        assert cluster.cli("job", "steps", id).stdout.endswith("signals not taken yet: later (1)\n")
+        assert cluster.cli("job", "get", id).stdout.endswith("signals not taken yet: later (1)\n")
         wait_until_suspended(client.job("mail-ada"), "signal sent")
         shown = cluster.cli("job", "get", "mail-ada").stdout
         assert re.search(rf"parent: +{id}\n.*signal +sent +waiting .*times out in", shown, re.DOTALL)

@@ -45,7 +45,7 @@ def why_closed(host: Host) -> str:
 
 def join_with_the_printed_command(executor: Server, hosts: list[Host]) -> None:
     line = executor.wait_for("token_needed")
-    command = re.search(r"tiflow executor token --name [\w.-]+", line)[0]
+    command = re.search(r"tiflow token create [\w.-]+ --role executor", line)[0]
     Path(re.search(r"save_as=(\S+)", line)[1]).write_text(hosts[0].run(f"{command} {AT_MASTER}").stdout)
     executor.wait_for("session_opened")
 
@@ -194,7 +194,7 @@ def test_a_copied_ca_starts_no_hour_and_is_given_to_nobody(hosts: list[Host]):
 
 def test_a_token_protects_its_name_from_strangers(hosts: list[Host]):
     start_master(hosts[0])
-    hosts[0].run(f"tiflow executor token --name reserved {AT_MASTER}")
+    hosts[0].run(f"tiflow token create reserved --role executor {AT_MASTER}")
     assert "reserved by a token" in hosts[1].start(f"{EXECUTOR} --name reserved").wait_for("token_needed")
 
     stranger = hosts[2].start(f"{EXECUTOR.replace('ip1', 'ip2')} --name taken")

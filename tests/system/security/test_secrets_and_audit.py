@@ -17,7 +17,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
 PASSWORD = "hunter2-" + "9f3a"
-ONCE = {"project": "payroll", "retry": tiflow.RetryPolicy(1), "secrets": {"DB": "payroll/db"}}
+ONCE = {"project": "payroll", "retries": 0, "secrets": {"DB": "payroll/db"}}
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cl
         pool.submit(os.getenv, "DB").result()
 
     def read(path: str) -> str:
-        return client.run(os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retry=ONCE["retry"])
+        return client.run(os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retries=0)
 
     assert read("default/key") == "file of default"
     with pytest.raises(tiflow.TaskFailed, match="is not allowed for project default"):
@@ -153,11 +153,11 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     assert ("e1", "payroll/db for payroll:audited") in [
         (one.principal, one.object) for one in admin.audit.read(project="payroll")
     ]
-    assert "intact" in cluster.cli("audit", "verify", check=True).stdout
+    assert "intact" in cluster.cli("audit", "--verify", check=True).stdout
 
     file = cluster.data_dir(lines[0]["master"]) / "audit/audit.log"
     file.write_text(file.read_text().replace('"principal":"ops"', '"principal":"eve"'))
-    done = cluster.cli("audit", "verify")
+    done = cluster.cli("audit", "--verify")
     assert done.returncode == 1
     assert "was changed" in done.stdout
 

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tiflow.security.audit import AuditCheck, AuditLine
 
 
-
 @command()
 @click.option("--by", default="", metavar="NAME", help="Only calls of this caller.")
 @click.option("--project", default="", metavar="NAME", help="Only calls about this project.")
@@ -21,8 +20,7 @@ if TYPE_CHECKING:
 @click.option("--since", "since_s", default="1d", type=Duration(1), help="Only recent calls. Default: 1d.")
 @click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Newest lines. Default: 100; 0: all.")
 @click.option("--verify", is_flag=True, help="Check that no line was changed, removed or inserted; else exit with 1.")
-def audit(
-by: str, project: str, refused: bool, since_s: float, limit: int, verify: bool) -> int:
+def audit(by: str, project: str, refused: bool, since_s: float, limit: int, verify: bool) -> int:
     """Show the audit log of all masters, oldest line first.
 
     The log records every change, every refused call, and every read of secrets, results and backups. With --json,
@@ -31,7 +29,7 @@ by: str, project: str, refused: bool, since_s: float, limit: int, verify: bool) 
     \b
     Examples:
       tiflow audit --by ops --since 1d
-      tiflow audit verify
+      tiflow audit --verify
     """
     if verify:
         return _verify()

@@ -12,10 +12,10 @@ from tiflow.base.values import is_local_address, parse_addresses
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import complete_context
-from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table
+from tiflow.cli.common.output import echo, note, print_data, print_table
 from tiflow.cli.common.paths import hide_from_tasks
 from tiflow.cli.common.several import Deleted, for_each
-from tiflow.client.contexts import PATHS, Config, Context, check_context, config_path, edit_config, read_config
+from tiflow.client.contexts import PATHS, Config, Context, check_context, edit_config, read_config
 from tiflow.client.target import choose
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.security.tokens import CHARS_MAX, checked, parse, read_token
@@ -153,8 +153,6 @@ def use_context(name: str | None, none: bool) -> None:
     _warn_if_overridden(name or "")
 
 
-
-
 @config.command(name="list", local=True, reads=True)
 def list_() -> None:
     """List the contexts. `-o wide` adds their files, and the ids of their tokens.
@@ -170,8 +168,6 @@ def list_() -> None:
         if not infos:
             note("there are no contexts; `tiflow config set-context` creates one")
     _warn_if_overridden(saved.current_context)
-
-
 
 
 @config.command(name="delete-context", local=True)

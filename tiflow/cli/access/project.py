@@ -89,8 +89,6 @@ def list_(names: tuple[str, ...]) -> None:
     _show(found, found)
 
 
-
-
 @project.command()
 @click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask on a terminal.")

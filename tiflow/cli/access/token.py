@@ -93,8 +93,6 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
         print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
 
 
-
-
 def print_token(text: str) -> None:
     """Print a new token. If that goes to a file, other users lose their access to it."""
     from tiflow.security.tokens import parse
@@ -133,8 +131,6 @@ def revoke(ids: tuple[str, ...]) -> int:
 
     public = [parse(id)[0] or id for id in ids]  # errors may repeat them, and one may be a whole token
     return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
-
-
 
 
 @command(reads=True)

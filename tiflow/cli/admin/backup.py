@@ -140,8 +140,6 @@ def _verify(source: str, keys: Path | None) -> int:
     return 0 if restored.findings.is_complete else 1
 
 
-
-
 @contextmanager
 def _local_file(source: str) -> Iterator[Path]:
     """Return a backup as a file on this machine. `source`: its path or URL, or those of scheduled backups."""
@@ -212,13 +210,13 @@ def restore(
     Run this for each new master, with the same FILEs and --peers, before you start the first one. No backup
     has keys, so name them with --keys. If anything would be lost, this command names it and writes nothing.
 
-    From a backup with --offline: the cluster keeps its id, its executors and its metadata database. Never start the old
-    masters again. From any other backup: the cluster gets a new id. It must not use the metadata database
-    of the old one. Restart the executors that should join it. FILE may be a URL, or a directory of backups.
+    From a backup with --offline: the cluster keeps its id, its executors and its metadata database. Never start the
+    old masters again. From any other backup: the cluster gets a new id. It must not use the metadata database of the
+    old one. Restart the executors that should join it. FILE may be a URL, or a directory of backups.
 
     \b
     Example, from one master to three; the same on ip1 and ip2 with their own --advertise-addr:
-      tiflow raft restore m0.backup --data-dir data/master --advertise-addr ip0:10240 \\
+      tiflow cluster restore m0.backup --data-dir data/master --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240
     """
     only_on_linux()

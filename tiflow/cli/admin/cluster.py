@@ -1,24 +1,17 @@
 """`tiflow cluster`: the maintenance of the cluster."""
 
-from contextlib import suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.base.terminal import size
 from tiflow.cli.admin.backup import backup, restore
-from tiflow.cli.admin.raft import print_masters
-from tiflow.cli.common.command import Command, Group, only_on_linux
+from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.output import echo, print_data, print_fields, span, when
-from tiflow.cli.common.paths import OutputPath
-from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.views.health import diagnose
+from tiflow.cli.common.output import echo, print_data, print_fields
+from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from tiflow.views.records import ClusterInfo, HoldInfo
-
+    pass
 
 
 @click.group(cls=Group)
@@ -28,14 +21,6 @@ def cluster() -> None:
     \b
     Example: tiflow cluster backup tiflow.backup
     """
-
-
-
-
-
-
-
-
 
 
 @cluster.command("finalize-upgrade")
@@ -65,7 +50,7 @@ def close_joining() -> None:
     """
     connect().admin.close_joining()
     if not print_data({"joining": "closed"}):
-        echo("joining is closed: new executors need a token from `tiflow executor token`")
+        echo("joining is closed: new executors need a token from `tiflow token create --role executor`")
 
 
 cluster.add_command(backup)
@@ -103,13 +88,3 @@ def hold(duration: str, new_masters: tuple[str, ...]) -> int:
             ]
         )
     return 1 if info.unconfirmed else 0
-
-
-
-
-
-
-
-
-
-

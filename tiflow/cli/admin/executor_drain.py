@@ -34,7 +34,9 @@ SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results 
 @click.option("--undo", is_flag=True, help="End the drain, so that the executors get new tasks again.")
 @click.option("--wait", is_flag=True, help="Wait until the tasks have ended and the data is copied.")
 @dry_run_option
-def drain(names: Sequence[str], labels: tuple[str, ...], deadline_s: float | None, undo: bool, wait: bool, dry_run: bool) -> int:
+def drain(
+    names: Sequence[str], labels: tuple[str, ...], deadline_s: float | None, undo: bool, wait: bool, dry_run: bool
+) -> int:
     """Drain executors: schedule no new tasks on them.
 
     Running tasks finish, unless there is a deadline: then they get SIGTERM, SIGKILL after their grace period, and run
@@ -110,7 +112,6 @@ def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, Ex
     """Return the executors when they run no tasks and their blobs are safe elsewhere. One that is no longer listed
     has neither."""
     from msgspec.structs import replace
-
 
     if running := sum(one.running for one in drained.values()):
         note(f"waiting for running tasks: {running}; Ctrl-C ends the wait, but not the drain")

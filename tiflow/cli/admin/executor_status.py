@@ -1,8 +1,6 @@
 """`tiflow executor list` and `tiflow executor get`."""
 
-from collections.abc import Iterable, Sequence
-from functools import partial
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import click
 from msgspec.structs import asdict
@@ -14,7 +12,6 @@ from tiflow.cli.common.names import EXECUTOR
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, is_wide, note, plural, print_data, print_fields, print_table, span, when
 from tiflow.cli.common.several import for_each
-
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.executors import by_name, find
 from tiflow.views.records import ExecutorInfo
@@ -131,12 +128,6 @@ def _show(info: ExecutorDetails) -> None:
         note(f"you see only the tasks of your projects ({projects}); executor {info.name} may have others")
 
 
-
-
-
-
-
-
 def describe(info: ExecutorInfo) -> str:
     """Return the state of an executor, with all that is special about it."""
     left = f" ({span(info.drain_left_ms / 1_000)} left)" if info.drain_left_ms and info.running else ""
@@ -205,5 +196,3 @@ def _labels(info: ExecutorInfo) -> str:
     from tiflow.spec.model import is_automatic
 
     return ",".join(f"{key}={value}" for key, value in info.labels.items() if is_wide() or not is_automatic(key))
-
-

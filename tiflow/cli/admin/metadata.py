@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     import sqlalchemy as sa
 
 
-
 @click.group(cls=Group)
 def metadata() -> None:
     """Inspect and migrate the metadata database.
@@ -27,7 +26,9 @@ def metadata() -> None:
 
 @metadata.command(local=True)
 @click.option("--config", metavar="FILE", help="Settings file of a master, to read the URL from [metadata].")
-@click.option("--url", metavar="URL", help="For example mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE.")
+@click.option(
+    "--url", metavar="URL", help="For example mysql+pymysql://USER:PASSWORD@HOST/DATABASE or sqlite:///FILE."
+)
 @click.option("--check", is_flag=True, help="Only show the version, and exit with 1 if a migration is needed.")
 @click.option(
     "--to",
@@ -78,10 +79,6 @@ def _check(config: str | None, url: str | None) -> int:
     if not print_data(facts):
         print_fields((name.replace("_", " "), value) for name, value in facts.items())
     return 0 if version == newest else 1
-
-
-
-
 
 
 @contextmanager

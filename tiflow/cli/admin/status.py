@@ -6,15 +6,25 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from tiflow.cli.common.command import command
-from tiflow.cli.common.connection import connect
 from tiflow.base.terminal import size
 from tiflow.cli.admin.raft import print_masters
+from tiflow.cli.common.command import command
+from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo_parts, mark, print_fields
-from tiflow.cli.job.listing import print_jobs
 from tiflow.cli.common.outage import known_at_ms
-from tiflow.cli.common.output import echo, is_live, is_wide, iso_time, print_data, span, when
+from tiflow.cli.common.output import (
+    echo,
+    echo_parts,
+    is_live,
+    is_wide,
+    iso_time,
+    mark,
+    print_data,
+    print_fields,
+    span,
+    when,
+)
+from tiflow.cli.job.listing import print_jobs
 from tiflow.views.health import leader_of, role_of
 from tiflow.views.records import ENDED
 from tiflow.views.upgrade import pending_upgrade
@@ -155,8 +165,6 @@ def _show_throughput(work: "Throughput", now_ms: int) -> None:
     if work.wait_p95_ms is not None:
         text += f"; 95% waited at most {span(work.wait_p95_ms / 1_000)}"
     _field(f"Last {max(1, round(len(ended) * work.period_ms / 60_000))} min", text)
-
-
 
 
 def _show_storage(overview: "ClusterOverview") -> None:

@@ -197,8 +197,6 @@ class LazyGroup(Group):
         return found + click.Command.shell_complete(self, ctx, incomplete)
 
 
-
-
 def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], Command]:
     """Like `click.command`, but add the options for the output and the connection.
 

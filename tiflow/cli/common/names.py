@@ -46,15 +46,15 @@ def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
         case "project":
             return ((one.name, "") for one in client.projects.list())
         case "executor":
-            return ((one.name, one.state) for one in sorted(client.admin.executors(), key=lambda one: one.incarnation))
+            return (
+                (one.name, one.state) for one in sorted(client.admin.executors(), key=lambda one: one.incarnation)
+            )
         case "master":
             return ((one.name, one.role) for one in client.admin.raft_status())
         case "token":
             return ((one.id, one.name) for one in client.tokens.list() if one.state == "valid")
         case _:
             return ((one.name, "") for one in client.secrets.list())
-
-
 
 
 JOB, SCHEDULE, PROJECT, EXECUTOR = Name("job"), Name("schedule"), Name("project"), Name("executor")

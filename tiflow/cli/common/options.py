@@ -98,7 +98,13 @@ FOLLOW = _option("watch", "-w", "--watch", is_flag=True, help="Keep showing what
 STALE = _option("stale", "--stale", is_flag=True, help="Without a leader, show the last known state of a master.")
 LONG_FORMAT = _option("format", "--output", type=_Format(FORMATS), hidden=True)  #: as in kubectl
 CONNECTION = (
-    _option("context", "--context", shell_complete=complete_context, metavar="NAME", help="Cluster to use. See `tiflow config --help`."),
+    _option(
+        "context",
+        "--context",
+        shell_complete=complete_context,
+        metavar="NAME",
+        help="Cluster to use. See `tiflow config --help`.",
+    ),
     _option(
         "master_addrs",
         "--master-addrs",

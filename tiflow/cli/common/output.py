@@ -62,8 +62,6 @@ def note(text: str) -> None:
         echo(text, err=True)
 
 
-
-
 def print_error(error: object) -> None:
     echo(f"tiflow: error: {' '.join(str(error).split())}", err=True)
 
@@ -99,8 +97,6 @@ def is_wide() -> bool:
 def is_live() -> bool:
     """Whether a person sees the output as it is printed."""
     return sys.stdout.isatty() and not shows_data()
-
-
 
 
 def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
@@ -217,10 +213,6 @@ def _is_numeric(cells: Sequence[str]) -> bool:
 def plural(count: int, noun: str) -> str:
     """Format a count with its noun, for example `1 job` or `1,200 jobs`."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
-
-
-
-
 
 
 def print_fields(fields: Iterable[tuple[str, object]]) -> None:

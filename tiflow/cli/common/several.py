@@ -1,8 +1,7 @@
 """Commands that take several names."""
 
-from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, count
-from typing import Generic, TypeVar
+from collections.abc import Callable, Iterable
+from typing import TypeVar
 
 from msgspec import Struct
 
@@ -17,10 +16,6 @@ class Deleted(Struct, frozen=True):
 
     name: str
     deleted: bool = True
-
-
-
-
 
 
 def for_each(

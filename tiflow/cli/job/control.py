@@ -13,7 +13,7 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given, timeout_option
-from tiflow.cli.common.output import echo, print_data
+from tiflow.cli.common.output import echo
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
@@ -86,7 +86,9 @@ def resume(reason: str, **options: Any) -> int:
     def change(job: "Job[Any]") -> "JobInfo":
         info = job.resume(reason=reason)
         if info.state in ("failed", "canceled"):
-            raise FailedPrecondition(f"job {job.id} is {info.state}, not paused; `tiflow job retry {job.id}` continues it")
+            raise FailedPrecondition(
+                f"job {job.id} is {info.state}, not paused; `tiflow job retry {job.id}` continues it"
+            )
         return info
 
     return select(RESUME, **options).apply(change, _state)
@@ -131,8 +133,6 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
         code = selection.apply(change, _state)
     wait_code = _wait(retried, selection.is_list, None) if retried or selection.is_list else 0
     return code or wait_code
-
-
 
 
 @command()

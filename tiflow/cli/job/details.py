@@ -264,5 +264,3 @@ def _show_members(info: "JobInfo") -> None:
     )
     if len(info.members) > SHOWN_MEMBERS:
         echo(f"… {len(info.members)} in total; --json shows all")
-
-

@@ -1,6 +1,5 @@
 """`tiflow job files`."""
 
-import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import byte_printer, echo, print_data, print_error, print_table, when
+from tiflow.cli.common.output import echo, print_data, print_table
 from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition
@@ -70,10 +69,6 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
         rows = [(one.group, one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
         print_table(("GROUP", "TASK", "FILE", "SIZE", "EXECUTOR"), rows)
     return 1 if found.missing else 0
-
-
-
-
 
 
 def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:

@@ -12,7 +12,18 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import Duration
-from tiflow.cli.common.output import echo, is_live, is_wide, json_line, local_time, note, print_data, print_table, span, when
+from tiflow.cli.common.output import (
+    echo,
+    is_live,
+    is_wide,
+    json_line,
+    local_time,
+    note,
+    print_data,
+    print_table,
+    span,
+    when,
+)
 from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.task_list import MEASURED, measured
@@ -199,5 +210,3 @@ def _write(path: str, data: bytes) -> None:
             file.write(data)
     except OSError as error:
         raise InvalidArgument(f"--chrome = {path}: cannot be written ({error.strerror}); use another file") from None
-
-

@@ -34,7 +34,9 @@ LINE_BYTES_MAX = 64 << 10  #: a longer line is split if it has a prefix
 class LogPrinter:
     """Prints from the main thread only. `filters` are further arguments of `Job.logs`."""
 
-    def __init__(self, job: "Job[Any]", *, names_tasks: bool = True, timestamps: bool = False, **filters: Any) -> None:
+    def __init__(
+        self, job: "Job[Any]", *, names_tasks: bool = True, timestamps: bool = False, **filters: Any
+    ) -> None:
         self._job, self._timestamps, self._filters = job, timestamps, filters
         self._write = {"stdout": byte_printer(sys.stdout), "stderr": byte_printer(sys.stderr)}
         self._as_records = given().format in ("json", "jsonl", "yaml")

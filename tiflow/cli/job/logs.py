@@ -2,13 +2,11 @@
 
 import sys
 from collections.abc import Iterable
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.base.values import parse_duration_ms
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
@@ -37,7 +35,9 @@ _NUMBER = click.IntRange(0, 1_000_000_000)
 @click.option("-p", "--previous", is_flag=True, help="The attempt before the current one.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing until the attempt, or with --all the job, ends.")
 @click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of stdout, and of stderr.")
-@click.option("--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only output of this last period, for example 10m.")
+@click.option(
+    "--since", "since_s", type=Duration(1, 366 * 86_400_000), help="Only output of this last period, for example 10m."
+)
 @click.option("--timestamps", is_flag=True, help="Begin each line with the time when it was written.")
 @click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
 @click.option("--stderr", "only_stderr", is_flag=True, help="Only stderr.")

@@ -43,7 +43,9 @@ class _RunCommand(Command):
 
 @click.command(cls=_RunCommand)
 @click.argument("words", metavar="[FILE | FUNCTION [ARGUMENT]... | -- COMMAND]", nargs=-1, type=click.Path())
-@click.option("--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one.")
+@click.option(
+    "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
+)
 @job_file.project_option
 @job_file.set_options
 @click.option("--from", "from_job", type=JOB, metavar="ID", help="Run a copy of this job, or continue it.")
@@ -94,7 +96,9 @@ def run(
     if from_job and (words or after_dashes) and not is_file:
         raise click.UsageError("--from can only be combined with a job file")
     if is_file and (words[1:] or after_dashes):
-        raise click.UsageError(f"the job file {words[0]} takes no arguments; to run it as a command, put -- before it")
+        raise click.UsageError(
+            f"the job file {words[0]} takes no arguments; to run it as a command, put -- before it"
+        )
 
     with open_results(output) as results_file:
         if is_command or is_file:
@@ -110,7 +114,9 @@ def run(
         elif from_job:
             job = _start_from(qualified(from_job, project), job_id, sets)
         elif sets or dry_run:
-            raise click.UsageError("a deployed function has the options of its deployment; remove --set and --dry-run")
+            raise click.UsageError(
+                "a deployed function has the options of its deployment; remove --set and --dry-run"
+            )
         else:
             job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id)
         if detach:
@@ -276,5 +282,3 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
         echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
     if remedy := {"paused": "resume", "failed": "retry", "canceled": "retry"}.get(change.state):
         echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
-
-

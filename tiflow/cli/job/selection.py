@@ -76,9 +76,7 @@ def select(
         if not selection.uids:
             note(f"no ids on stdin; nothing to {action.verb}")
         if dry_run:
-            raise click.exceptions.Exit(
-                selection.apply(partial(_check, action), partial(_prediction, action))
-            )
+            raise click.exceptions.Exit(selection.apply(partial(_check, action), partial(_prediction, action)))
         return selection
     if yes and not (named or dry_run):
         raise click.UsageError("--all --yes: needs a filter; add --project '*' if you mean the jobs of all projects")

@@ -64,5 +64,3 @@ def parse_value(text: str) -> Any:
                 f"{text:.80}: is not valid JSON ({error}); quote it for the shell, as in '{{\"a\": 1}}'"
             ) from None
         return text
-
-

@@ -14,8 +14,8 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR, JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, is_live, is_wide, note, print_data, print_fields, print_table, span, when
-from tiflow.cli.common.tasks import Task, TaskType
+from tiflow.cli.common.output import echo, is_live, is_wide, note, print_data, print_table, span, when
+from tiflow.cli.common.tasks import Task
 from tiflow.cli.job.text import cell, cell_text, task_name
 from tiflow.errors import InvalidArgument, NotFound
 
@@ -91,8 +91,6 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
             note("for more tasks: --group NAME --start INDEX")
         elif rows[-1].index + 1 < totals[0]:
             note(f"for more tasks: --start {rows[-1].index + 1}")
-
-
 
 
 def groups_of(info: "JobInfo", group: str) -> "list[GroupProgress]":

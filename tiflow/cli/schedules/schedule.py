@@ -1,37 +1,28 @@
 """`tiflow schedule`: jobs on a cron schedule."""
 
-from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
-from msgspec import Struct
 
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.job_file import errors_name, load, set_options
-from tiflow.cli.common.names import PROJECT, SCHEDULE
+from tiflow.cli.common.names import SCHEDULE
 from tiflow.cli.common.options import dry_run_option
-from tiflow.cli.common.output import echo, note, print_data
+from tiflow.cli.common.output import echo, print_data
 from tiflow.cli.common.several import Deleted, for_each
+from tiflow.cli.job.records import StartedJob
 from tiflow.cli.schedules.schedule_output import (
-    in_zone,
     next_run,
-    print_runs,
     print_schedule,
     print_schedules,
-    print_settings,
 )
-from tiflow.cli.job.records import StartedJob
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
     from tiflow.views.records import ScheduleInfo
 
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
-
-
 
 
 @click.group(cls=Group)
@@ -45,14 +36,6 @@ def schedule() -> None:
       tiflow deploy nightly.toml --cron "30 2 * * *"
       tiflow schedule get nightly
     """
-
-
-
-
-
-
-
-
 
 
 @schedule.command(name="list", reads=True, stale=True)
@@ -69,7 +52,9 @@ def list_() -> None:
 
 @schedule.command(reads=True, stale=True)
 @names_argument
-@click.option("--next", "times", default=5, type=click.IntRange(1, 100), metavar="N", help="Times to show. Default: 5.")
+@click.option(
+    "--next", "times", default=5, type=click.IntRange(1, 100), metavar="N", help="Times to show. Default: 5."
+)
 def get(names: tuple[str, ...], times: int) -> int:
     """Show schedules with their next times and their latest runs.
 
@@ -77,12 +62,6 @@ def get(names: tuple[str, ...], times: int) -> int:
     Example: tiflow schedule get nightly --next 10
     """
     return for_each(names, lambda name: connect().schedules.get(name, times=times), print_schedule, spaced=True)
-
-
-
-
-
-
 
 
 @schedule.command()

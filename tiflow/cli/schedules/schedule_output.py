@@ -4,12 +4,12 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, note, print_fields, print_table, span, when
+from tiflow.cli.common.output import echo, note, print_fields, print_table, when
 from tiflow.cli.job.text import took
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from tiflow.views.records import RunInfo, ScheduleInfo
+    from tiflow.views.records import ScheduleInfo
 
 _WIDE = ("OVERLAP", "MISSED", "VERSION")
 
@@ -37,8 +37,6 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
     )
 
 
-
-
 def print_schedule(info: "ScheduleInfo") -> None:
     times = "\n".join(in_zone(at_ms, info) for at_ms in info.times_ms)
     print_fields(
@@ -48,7 +46,6 @@ def print_schedule(info: "ScheduleInfo") -> None:
             ("cron", f"{info.cron} ({info.timezone})" if info.cron else ""),
             ("overlap", info.overlap),
             ("missed", info.missed),
-            ("runs kept", info.keep),
             ("on-failure", info.on_failure),
             ("on-success", info.on_success),
             ("next", times if times and not info.paused else next_run(info)),
@@ -59,21 +56,17 @@ def print_schedule(info: "ScheduleInfo") -> None:
     if not info.runs:
         return
     echo()
-    rows = [
-        (run.id, run.state, when(run.submitted_at_ms), when(run.ended_at_ms), took(run)) for run in info.runs
-    ]
+    rows = [(run.id, run.state, when(run.submitted_at_ms), when(run.ended_at_ms), took(run)) for run in info.runs]
     print_table(("RUN", "STATE", "STARTED", "ENDED", "TOOK"), rows)
     if failed := next((run for run in info.runs if run.state == "failed"), None):
         note(f"to see why a run failed: tiflow job get {failed.id}")
-
-
 
 
 def next_run(info: "ScheduleInfo") -> str:
     if info.paused:
         return "paused"
     if not info.cron:
-        return f"on request: tiflow job start {info.name}"
+        return f"on request: tiflow job run {info.name}"
     if info.next_at_ms is None:
         return "no further times"
     return f"next at {in_zone(info.next_at_ms, info)}"

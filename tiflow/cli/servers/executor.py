@@ -6,7 +6,6 @@ from tiflow.base.startup import importing
 from tiflow.cli.admin.executor_drain import drain
 from tiflow.cli.admin.executor_status import get, list_
 from tiflow.cli.common.command import Group, only_on_linux
-from tiflow.cli.common.connection import connect
 
 
 @click.group(cls=Group, invoke_without_command=True)
@@ -28,7 +27,9 @@ from tiflow.cli.common.connection import connect
 @click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
-@click.option("--token-file", metavar="FILE", help="File with a token from `tiflow executor token`; enables TLS.")
+@click.option(
+    "--token-file", metavar="FILE", help="File with a token from `tiflow token create --role executor`; enables TLS."
+)
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); not needed with a token.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
@@ -61,8 +62,6 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
         from tiflow.exec.main import run
 
     return run(settings, config or "")
-
-
 
 
 for _command in (list_, get, drain):

@@ -1,7 +1,7 @@
 """The progress of a job on stderr: a bar on a terminal, and otherwise a line now and then."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 from tiflow.client.display.progress_bar import ProgressBar
 from tiflow.views.job_status import JobStatus
@@ -96,5 +96,3 @@ def _messages(info: JobInfo, is_idle: bool, retries: bool) -> Iterator[str]:
 
 def _ended(info: JobInfo) -> int:
     return info.succeeded + info.failed + info.canceled + info.skipped
-
-

@@ -110,7 +110,7 @@ class Enrollment:
             "token_needed",
             throttle=("token", reason),
             reason=f"{reason}; run this command on the machine of a master, and save its output on this machine",
-            command=f"tiflow executor token --name {self._name()}",
+            command=f"tiflow token create {self._name()} --role executor",
             save_as=str(self._token_file.absolute()),
         )
 
@@ -143,7 +143,7 @@ class Enrollment:
                 log.warning("other_cluster", throttle="other_cluster", reason=reason)
 
     def _remedy_after_rotation(self) -> str:
-        remedy = f"save the output of `tiflow executor token --name {self._name()}` as {self._token_file.absolute()}"
+        remedy = f"save the output of `tiflow token create {self._name()} --role executor` as {self._token_file.absolute()}"
         if self._security.ca_path:
             return f"copy the new CA to {self._security.ca_path}, and {remedy}"
         return remedy
@@ -212,7 +212,7 @@ class Enrollment:
         elif not tokens.authority_of(token):
             raise InvalidArgument(
                 f"token-file = {self._token_file}: does not name the CA of the cluster; use a token from "
-                "`tiflow executor token`, or set ca-path"
+                "`tiflow token create --role executor`, or set ca-path"
             )
         self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
 

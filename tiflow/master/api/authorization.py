@@ -161,7 +161,7 @@ def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
 def _how_to_keep(name: str) -> str:
     return (
         f"start it with --name {name} and a certificate or token for that name (`tiflow cert issue DIR {name} --kind "
-        f"executor --host HOST`, or `tiflow executor token --name {name}`)"
+        f"executor --host HOST`, or `tiflow token create {name} --role executor`)"
     )
 
 

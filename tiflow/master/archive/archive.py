@@ -251,7 +251,7 @@ class Archive:
             return
         found = await self.job(job_id, uid)
         if found is not None and found.jobs[job_id].expired:
-            raise has_expired(job_id, f"it cannot be changed; `tiflow job clone {shown(job_id)}` runs it again")
+            raise has_expired(job_id, f"it cannot be changed; `tiflow job run --from {shown(job_id)}` runs it again")
 
     async def _unarchive(self, job_id: str, uid: int, then: AnyCommand | None) -> bool:
         job = self._machine.state.jobs.get(job_id)

@@ -188,6 +188,6 @@ def _read(path: str, key: str, name: str, role: str, projects: tuple[str, ...] =
     if not id:
         raise InvalidArgument(
             f"{key} = {path}: must contain tf_ID_SECRET, with 12 and 43 to 64 random letters and digits; `tiflow "
-            "token generate` prints one"
+            "token create --offline` prints one"
         )
     return AccessToken(id, digest, name, role, projects, "settings", is_in_file=True)

@@ -87,7 +87,7 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
     if job.spec.groups == (command.master,):
         return job
     if job.done:
-        raise FailedPrecondition(f"job {job.id} has finished; `tiflow job submit FILE --from {job.id}` continues it")
+        raise FailedPrecondition(f"job {job.id} has finished; `tiflow job run -d FILE --from {job.id}` continues it")
     stands_still = job.paused or job.closed
     if stands_still and job.uid in state.of_job:
         raise FailedPrecondition(

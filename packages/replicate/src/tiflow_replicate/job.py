@@ -133,7 +133,7 @@ class Replicate(JobMaster):
             # the error of a job is cut after 1,000 characters
             head = (
                 f"{len(fatal)} of the prechecks failed; `tiflow replicate precheck FILE` lists all. Then run "
-                f"`tiflow job restart {self.job_id}`."
+                f"`tiflow job retry {self.job_id}`."
             )
             raise Final("\n".join([head, *fatal]))
 
@@ -241,7 +241,7 @@ class Replicate(JobMaster):
         if not stopped:
             which = "no source has" if wanted is None else f"the source {wanted!r:.80} has not"
             raise ValueError(
-                f"{which} stopped at a statement that can be skipped; see `tiflow job explain {self.job_id}`"
+                f"{which} stopped at a statement that can be skipped; see `tiflow job get {self.job_id}`"
             )
         if len(stopped) > 1:
             raise ValueError(f"several sources have stopped: {', '.join(stopped)}; name one with --source")

@@ -16,6 +16,6 @@ def replicate() -> None:
     \b
     Example:
       tiflow replicate precheck replicate.toml
-      tiflow job submit replicate.toml --id shop
+      tiflow job run -d replicate.toml --id shop
       tiflow replicate status shop --watch
     """
