@@ -29,7 +29,7 @@ def measure(*, tls: bool) -> dict[str, float]:
     with TemporaryDirectory() as directory, new_cluster(Path(directory), tls=tls) as cluster:
         times = {"(python, click, grpc and msgspec alone)": cpu_s(cluster, [sys.executable, "-c", LIBRARIES])}
         for line, args in prepared(cluster):
-            if tls or not line.text.startswith(("executor token", "cert")):
+            if tls or not line.text.startswith(("token create e9", "cert")):
                 command = [sys.executable, "-m", "tiflow", *args]
                 times[line.text] = cpu_s(cluster, command, line.stdin or "", line.code)
         return times

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec import json
@@ -288,7 +288,6 @@ class JobMethods(ClusterMethods, Connection):
         states = self._states(id, timeout_s, with_members=progress)
         if not progress:
             return deque(states, maxlen=1)[0]
-        states = chain([first := next(states)], states)
         return follow(states)
 
     def _states(self, id: str, timeout_s: float | None, *, with_members: bool = False) -> Iterator[JobInfo]:

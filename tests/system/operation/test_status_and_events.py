@@ -68,7 +68,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
         "job get a": "first failed: main/0",
         "job get a b": "exit code 3: no file",
         "job tasks a -o wide": "exit code 3: no file",
-        "job history a": "exit code 3: no file",
+        "job history a --task 0": "exit code 3: no file",
         "job history a": "1 task ",
         "job history a --chart": "e1",
         "executor list": "alive,health-unknown",

@@ -15,7 +15,7 @@ from tiflow.base.terminal import size
 from tiflow.cli.common.output import span
 from tiflow.cli.common.tasks import Task
 from tiflow.cli.main import COMMANDS, cli, main
-from tiflow.client.display.progress import Rate, counts
+from tiflow.client.display.progress import counts
 from tiflow.errors import NotFound
 from tiflow.views.health import diagnose
 from tiflow.views.records import GroupProgress, JobInfo, MasterInfo
@@ -225,16 +225,8 @@ def test_explains_why_the_cluster_cannot_schedule(masters: list[MasterInfo], tro
 def test_progress_shows_the_tasks_by_state():
     group = GroupProgress("main", total=10, succeeded=4, failed=1, running=2)
 
-    assert counts(JobInfo(groups=(group,))) == "4 ok, 1 failed, 2 running, 3 waiting"
+    assert counts(JobInfo(groups=(group,))) == "4 succeeded, 1 failed, 2 running, 3 waiting"
     assert counts(JobInfo()) == "no tasks yet"
-
-
-def test_the_rate_covers_the_last_seconds():
-    rate = Rate()
-
-    assert rate.add(0.0, 0) == 0.0
-    assert rate.add(1.0, 100) == 100.0
-    assert rate.add(10.0, 100) == 0.0
 
 
 def test_formats_durations_and_sizes():

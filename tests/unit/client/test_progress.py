@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tiflow.client.display import member_progress
+from tiflow.client.display import progress
 from tiflow.views.job_status import JobStatus
 from tiflow.views.records import GroupProgress, JobInfo, MemberInfo
 
@@ -18,7 +18,7 @@ def running(status: dict[str, Any], *workers: MemberInfo, state: str = "running"
 
 def test_messages_are_printed_once_and_lines_become_rare(capsys, monkeypatch: pytest.MonkeyPatch):
     now_s = 0
-    monkeypatch.setattr(member_progress, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now_s))
     copying = {"summary": "2 tables", "progress": {"done": 250, "total": 1_000, "unit": "rows", "left_s": 80.2}}
     waits = {"waiting": ["stopped at\nDROP \x1b[2J"]}
 
@@ -34,7 +34,7 @@ def test_messages_are_printed_once_and_lines_become_rare(capsys, monkeypatch: py
             yield running({"summary": "following"})
         yield running(waits)
 
-    member_progress.follow_members(updates())
+    progress.follow(updates())
 
     lines = capsys.readouterr().err.splitlines()
     assert lines[:5] == [

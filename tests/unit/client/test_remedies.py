@@ -14,6 +14,7 @@ from tiflow.exec.prepare.envs.build import _reason
 from tiflow.python.specs import group_spec
 from tiflow.spec.model import Command
 from tiflow.spec.packages import parse_packages
+from tiflow.views.records import JobInfo
 
 LOCK = """
 [[package]]
@@ -79,12 +80,10 @@ def test_a_build_that_fails_without_an_error_line_keeps_its_reason():
     assert _reason(output) == "Failed … Use b, not a. … http://a … Try b"
 
 
-def test_a_build_is_shown_at_once(monkeypatch, capsys):
-    monkeypatch.setattr(progress, "PREPARING_S", 0)
-    info = Mock(state="running", total=1, running=1, ended=False, has_members=False)
-    info.succeeded = info.failed = info.canceled = info.skipped = 0
+def test_a_build_is_shown_at_once(capsys):
+    info = JobInfo("j", state="running", type="command", preparing=("executor e1 builds the environment",))
 
-    progress.follow([info] * 3, lambda: ["executor e1 builds the environment"])
+    progress.follow([info] * 3)
 
     assert capsys.readouterr().err.count("executor e1 builds") == 1
 

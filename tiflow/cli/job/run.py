@@ -191,7 +191,8 @@ def _start_function(name: str, words: Sequence[str], job_id: str) -> "Job[Any]":
             raise InvalidArgument(f"{key}: must be given only once")
         else:
             kwargs[key] = parse_value(text)
-    return connect().function(name).options(id=job_id).start(*args, **kwargs)
+    started = connect().function(name).options(id=job_id).start(*args, **kwargs)
+    return connect().job(started.id, uid=started.uid)
 
 
 def _show_check(info: "JobInfo") -> None:

@@ -58,7 +58,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
         if not rows:  # a task may have run on an executor that is no longer listed
             from tiflow.views.executors import by_name, find
 
-            find(by_name(client.admin.executors()), executor)
+            find(by_name(connect().admin.executors()), executor)
     elif states:
         rows = tuple(islice(each_task(job, info, group, states, start, limit), limit))
     if print_data(rows, map(task_name, rows)):

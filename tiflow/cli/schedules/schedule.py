@@ -131,7 +131,7 @@ def trigger(names: tuple[str, ...], dry_run: bool) -> int:
     def start(name: str) -> StartedJob:
         job = client.schedules.trigger(name)
         with suppress(TiflowError):  # the run has started, so its id must be printed
-            for event in job.history().events:
+            for event in client.job(job.id, uid=job.uid).history().events:
                 if event.kind == "warning":
                     echo(f"warning: {event.message}", err=True)
         return StartedJob(job.id, job.uid)

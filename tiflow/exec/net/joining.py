@@ -143,7 +143,8 @@ class Enrollment:
                 log.warning("other_cluster", throttle="other_cluster", reason=reason)
 
     def _remedy_after_rotation(self) -> str:
-        remedy = f"save the output of `tiflow token create {self._name()} --role executor` as {self._token_file.absolute()}"
+        command = f"tiflow token create {self._name()} --role executor"
+        remedy = f"save the output of `{command}` as {self._token_file.absolute()}"
         if self._security.ca_path:
             return f"copy the new CA to {self._security.ca_path}, and {remedy}"
         return remedy

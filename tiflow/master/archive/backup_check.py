@@ -87,7 +87,7 @@ def _without_blobs(owner: Job | Schedule, missing: Collection[Key]) -> Problem:
     size = terminal.size(sum(key.blob.size_bytes for key in missing))
     again = "submit the job again" if isinstance(owner, Job) else "deploy or update the schedule again"
     remedy = (
-        "back up again while the executors are running (`cluster backup --offline --executor-dir` reads stopped ones), or add "
+        "back up again while the executors are running (--executor-dir reads stopped ones), or add "
         f"other backups; after a restore without the data, start an executor that has it, or {again}"
     )
     return _about(owner, f"{size} of its code and data are not in the backup", remedy)
