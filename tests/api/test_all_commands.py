@@ -29,12 +29,14 @@ COMMANDS = dict(leaves())
 
 
 def name_of(text: str) -> str:
-    return max(
-        (name for name in COMMANDS if f"{text.removeprefix('--context other ')} ".startswith(f"{name} ")), key=len
-    )
+    return max((name for name in COMMANDS if f"{text} ".startswith(f"{name} ")), key=len)
 
 
-REMOTE = [line.text for line in LINES if line.stdin is None and not getattr(COMMANDS[name_of(line.text)], "local", 0)]
+REMOTE = [
+    line.text
+    for line in LINES
+    if line.stdin is None and "--offline" not in line.text and not getattr(COMMANDS[name_of(line.text)], "local", 0)
+]
 
 
 @pytest.fixture
@@ -61,7 +63,7 @@ def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeyp
     (tmp_path / "asking.py").write_text(commands.FILES["asking.py"])
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
-    code, out, err = run(*text.format(token="a" * 12).split(), "--master-addrs", address)
+    code, out, err = run("--master-addrs", address, *text.format(token="a" * 12).split())
 
     assert code == (1 if text == "doctor" else 7), err
     assert address in out + err

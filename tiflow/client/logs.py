@@ -12,7 +12,14 @@ from msgspec import Struct
 from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
+from tiflow.rpc.executor_calls import (
+    NoOutputReason,
+    alive_first,
+    latest_attempt,
+    log_holder,
+    may_have_log,
+    why_no_output,
+)
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import Canceled, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
@@ -24,6 +31,12 @@ else:  # most commands do not need it
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 POLL_S = 0.5
+
+
+class NoOutput(NotFound):
+    """No executor has output of a task."""
+
+    reason: NoOutputReason
 
 
 class LogChunk(Struct, frozen=True):
@@ -68,10 +81,12 @@ def read_logs(
             if unanswered is not None:
                 raise unanswered
             gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
-            raise NotFound(
-                f"task {request.index} of group {request.group} of job {id} has no output: "
-                f"{why_no_output(_task(masters, id, request), request.attempt, gone)}"
+            reason = why_no_output(_task(masters, id, request), request.attempt, gone)
+            error = NoOutput(
+                f"task {request.index} of group {request.group} of job {id} has no output: {reason.text}"
             )
+            error.reason = reason
+            raise error
         time.sleep(POLL_S)
 
 

@@ -394,7 +394,7 @@ class _Attempts:
             return Unavailable(f"the masters at {listed} cannot process the request: {why}")
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
-        remedy = f"see `tiflow config view {context}`" if context else "check these addresses"
+        remedy = "see `tiflow config list -o wide`" if context else "check these addresses"
         if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
             if not os.environ.get("TIFLOW_MASTER_ADDRS"):
                 remedy = "name its masters in TIFLOW_MASTER_ADDRS"

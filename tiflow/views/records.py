@@ -135,6 +135,7 @@ class JobInfo(Struct, frozen=True):
     follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Job.info`
     parent: str = ""  #: id of the durable job of which this job is a step; only from `Job.info`
     explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
+    preparing: tuple[str, ...] = ()  #: what executors do before tasks can start; `waiting` includes these lines
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
 
     @property

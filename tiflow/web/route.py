@@ -319,7 +319,7 @@ def _choices(kind: Any, path: str) -> list[str]:
 
 def _json_object(data: bytes) -> dict[str, Any]:
     if has_too_many_values(data):
-        raise TooLarge(f"body: must have at most {BODY_VALUES_MAX} values; use `tiflow job submit` for larger jobs")
+        raise TooLarge(f"body: must have at most {BODY_VALUES_MAX} values; use `tiflow job run` for larger jobs")
     try:
         return json.decode(data, type=dict[str, Any]) if data else {}
     except (ValueError, RecursionError) as error:

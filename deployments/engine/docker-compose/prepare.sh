@@ -15,7 +15,7 @@ if ! test -e ca.pem; then
     /tiflow cert ca .
 fi
 for name in ops prometheus executor-0 executor-1 executor-2; do
-    test -s "$name.token" || /tiflow token generate >"$name.token"
+    test -s "$name.token" || /tiflow token create --offline >"$name.token"
 done
 # The image of MySQL reads these files as root.
 for file in /keys/mysql/password /keys/mysql/root-password; do

@@ -47,7 +47,7 @@ RUN if ! { command -v curl && command -v tini; }; then \
     install -d -o tiflow -g tiflow -m 0700 /tmp/df/master /tmp/df/executor /var/lib/tiflow/executor
 COPY --from=build /opt/tiflow /opt/tiflow
 # fails if the wheels do not fit the base image
-RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main, tiflow_replicate.job' && /opt/tiflow/bin/tiflow version
+RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main, tiflow_replicate.job' && /opt/tiflow/bin/tiflow --version
 COPY conf /etc/tiflow
 COPY examples /opt/tiflow/examples
 COPY deployments/engine/docker/tiflow /tiflow

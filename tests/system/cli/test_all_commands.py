@@ -26,7 +26,7 @@ def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, 
 
     for line, args in prepared(cluster):
         if line.stdin is None:
-            code, out, err = run(*args, "--json")
+            code, out, err = run("--json", *args)
         else:
             done = cluster.cli(*args, "--json", input=line.stdin)
             code, out, err = done.returncode, done.stdout, done.stderr
@@ -43,4 +43,4 @@ def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, 
         for document in yaml.safe_load_all(shown["yaml"][1]):
             msgspec.json.decode(json.dumps(document), type=line.json)
         assert all(json.dumps(json.loads(one)) for one in shown["jsonl"][1].splitlines())
-        assert line.is_stream or " " not in shown["name"][1] or args[:2] == ["executor", "log"], line.text
+        assert line.is_stream or " " not in shown["name"][1] or "--log" in args, line.text

@@ -46,7 +46,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
             return client.job(client.schedules.trigger(name).id if "schedule" in line else name).info().project
 
     monkeypatch.chdir(cluster.directory)
-    for line in ("job submit job.toml", "job run job.toml", "schedule create {} --cron @yearly --file job.toml"):
+    for line in ("job run -d job.toml", "job run job.toml", "deploy job.toml --id {} --cron @yearly "):
         assert project(line.format("p")) == "research"
         assert project(line.format("q") + " --set project=default") == "default"
 

@@ -71,8 +71,8 @@ def test_several_ids_and_the_options_of_other_tools(cluster: Cluster):
         assert done.returncode == code, done.stderr
         return done.stdout + done.stderr * bool(code)
 
-    assert [one["name"] for one in json.loads(run("job errors a b -o=json"))] == ["a", "b"]
-    assert run("job events a nope b", 3).count("submitted") == 2
+    assert [one["name"] for one in json.loads(run("job get a b -o=json"))] == ["a", "b"]
+    assert run("job history a nope b", 3).count("submitted") == 2
     assert {one["name"] for one in json.loads(run("events --job a --job b --output json"))} == {"a", "b"}
     assert run("-w job logs a --task 1 --previous") == "early\n"
     assert run("job tasks a -o wide --utc").count("Z ") >= 3

@@ -41,11 +41,19 @@ for command in sys.argv[1:]:
 """
 OF_CLIENTS = (
     *("status", "whoami", "job run job.toml", "job list", "executor list", "raft status", "top --once", "events"),
-    *("schedule list", "cert ca certs", "token generate", "status -o yaml"),
+    *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
 )
 OF_SERVERS = (
-    *("dev", "master", "executor", "cluster backup b", "cluster backup verify b", "raft log .", "raft backup . b"),
-    *("metadata status", "metadata migrate", "doctor --data-dir ."),
+    *(
+        "dev",
+        "master",
+        "executor",
+        "cluster backup b",
+        "cluster backup --verify b",
+        "raft log .",
+        "cluster backup --offline . b",
+    ),
+    *("metadata migrate --check", "metadata migrate", "doctor --data-dir ."),
 )
 
 

@@ -192,7 +192,7 @@ def reboot(cluster: Cluster) -> None:
 def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
     """The masters have lost their data, and restore the jobs from MySQL."""
     script = "until test -e /marks/rebooted; do sleep 0.2; done"
-    cluster.tiflow("job", "submit", "/dev/stdin", input=f'id = "long"\nargv = ["sh", "-c", "{script}"]')
+    cluster.tiflow("job", "run", "-d", "/dev/stdin", input=f'id = "long"\nargv = ["sh", "-c", "{script}"]')
     query = (*MYSQL, "select id from tiflow.jobs")
     until("the job in MySQL", lambda: "long" in cluster.compose(*query))
     services = cluster.services()

@@ -56,7 +56,7 @@ def test_an_executor_stays_drained_under_a_new_leader_and_after_its_own_restart(
     assert "1 of 2 are draining" in reason.summary
 
     def shown() -> str:
-        return cluster.cli("job", "explain", "long", check=True).stdout.replace("\n", " ")
+        return cluster.cli("job", "get", "long", check=True).stdout.replace("\n", " ")
 
     assert "max-per-executor" in shown()
     eventually(lambda: client.job("long").info().explanations[0].summary in shown())  # the reason changes after 10 s
@@ -102,7 +102,9 @@ def test_an_idle_executor_is_drained_at_once_and_invalid_drains_are_refused(clus
     assert "is drained" in cluster.cli("executor", "drain", "e1", "--deadline", "0s", "--wait", check=True).stdout
     assert client.command(["true"], count=4).wait(timeout=20).succeeded == 4
     assert client.admin.executors()[0].running == 0
-    assert json.loads(cluster.cli("executor", "undrain", "e1", "--json", check=True).stdout)["state"] == "alive"
+    assert (
+        json.loads(cluster.cli("executor", "drain", "--undo", "e1", "--json", check=True).stdout)["state"] == "alive"
+    )
     assert client.admin.undrain("e1").state == "alive"
     missing = cluster.cli("executor", "drain", "e9")
     assert (missing.returncode, missing.stdout) == (3, "")
@@ -122,7 +124,7 @@ def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
     eventually(lambda: tasks_per_executor(cluster, "fitting") == {"e1": 2, "e2": 2})
     assert start_map(client, "marks:echo", [1, 2], path=WORK).wait(timeout=20).succeeded == 2, "slots are free"
 
-    reasons = json.loads(cluster.cli("job", "explain", "hungry", "--json", check=True).stdout)
+    reasons = json.loads(cluster.cli("job", "get", "hungry", "--json", check=True).stdout)
     assert reasons[0]["summary"] == "main: 8 of 8 tasks wait: needs gpu=3: 0 of 2 executors have it"
     assert client.job("fitting").info().waiting == ("main: 5 of 9 tasks wait: 2 of 2 have no gpu=1 free",)
     capacity = listed(cluster, "e1")["capacity"]

@@ -192,6 +192,6 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
         (one.attempt, one.kind, one.executor) for one in client.job(job.id).history().tasks if one.kind != "started"
     ]
     assert steps == [(1, "placed", "sick"), (1, "lost", "sick"), (2, "placed", "e1"), (2, "succeeded", "e1")]
-    assert "its agent died" in cluster.cli("job", "story", job.id, "--task", "main/0", check=True).stdout
+    assert "its agent died" in cluster.cli("job", "history", job.id, "--task", "main/0", check=True).stdout
     with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
         client.job(job.id).history(group="main", index=7)

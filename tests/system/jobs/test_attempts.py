@@ -98,7 +98,7 @@ def test_failures_are_explained_while_their_executor_is_gone_and_after_it_return
     ]
     assert found["task"]["missing"] == found["missing"][name]
     assert sum(bar["tasks"] for bar in http("GET", "jobs/j/timeline")["bars"]) == 10
-    assert line in cluster.cli("job", "errors", "j").stdout
+    assert line in cluster.cli("job", "get", "j").stdout
     assert f"unknown: executor {name} is gone" in cluster.cli("job", "tasks", "j").stderr
 
     cluster.restart(name)

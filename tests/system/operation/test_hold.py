@@ -44,7 +44,7 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
         assert job.attempts() == {"master": 1, "worker-0": 1}
         assert client.admin.executors()[0].incarnation == before.incarnation
         assert len({mark["pid"] for mark in marks.read(file)}) == 1
-        assert "executors keep their tasks" in three.cli("cluster", "status").stdout
+        assert "executors keep their tasks" in three.cli("status", "-o", "wide").stdout
 
     one.kill("e1")  # its crash report does not wait for the hold
     eventually(lambda: client.admin.executors()[0].state != "alive")

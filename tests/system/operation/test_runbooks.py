@@ -24,10 +24,10 @@ def move(old: Cluster, new: Cluster, backed_up: list[str], **cli: bool) -> None:
     """Back up the given masters of the old cluster, and create the masters of the new cluster from the files."""
     files = [str(old.directory / f"{name}.backup") for name in backed_up]
     for name, file in zip(backed_up, files, strict=True):
-        old.cli("raft", "backup", str(old.data_dir(name)), file, check=True)
+        old.cli("cluster", "backup", "--offline", str(old.data_dir(name)), file, check=True)
     for name, address in new.addresses.items():
         where = ["--data-dir", str(new.data_dir(name)), "--advertise-addr", address, "--peers", new.master_addrs]
-        new.cli("raft", "restore", *files, *where, check=True)
+        new.cli("cluster", "restore", *files, *where, check=True)
 
 
 def format_of(cluster: Cluster, name: str) -> int:
@@ -81,11 +81,11 @@ def test_a_backup_of_a_minority_is_restored_only_with_allow_loss(new_cluster: Ca
     eventually(lambda: len({status.applied_index for status in old.status().values()}) == 1)
     stop_all(old, signal.SIGKILL)
     file = str(tmp_path / "backup")
-    old.cli("raft", "backup", str(old.data_dir("m2")), file, check=True)
+    old.cli("cluster", "backup", "--offline", str(old.data_dir("m2")), file, check=True)
 
     def restore(*options: str) -> object:
         where = ["--data-dir", str(tmp_path / "new"), "--advertise-addr", "127.0.0.1:1"]
-        return old.cli("raft", "restore", file, *where, *options)
+        return old.cli("cluster", "restore", file, *where, *options)
 
     refused = restore()
     assert (refused.returncode, "--allow-loss" in refused.stderr) == (5, True)

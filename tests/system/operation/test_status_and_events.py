@@ -43,7 +43,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     shows("status", 0, "healthy", f"{first} leader", "1 alive")
     shows("raft status", 0, "a majority needs any 2 of the 3 masters")
     client.command(["sh", "-c", "echo no file >&2; exit 3"], id="a", retries=0).wait()
-    shows("status", 0, "needs attention", "job a failed", "tiflow job errors a")
+    shows("status", 0, "needs attention", "job a failed", "tiflow job get a")
     shows("events --job a", 0, "submitted 1 task;", "failed exit code 3: no file")
     eventually(lambda: "a failed" in followed("job"))
 
@@ -62,18 +62,18 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     assert " leader " not in output
     output = shows("status", 1, "no quorum", f"Last known state, from {last}", "1 failed", "Throughput unknown")
     assert "free" not in output
-    assert "tiflow job errors a --stale" in output
+    assert "tiflow job get a --stale" in output
     for command, text in {
         "job list": "a failed",
         "job get a": "first failed: main/0",
-        "job errors a b": "exit code 3: no file",
+        "job get a b": "exit code 3: no file",
         "job tasks a -o wide": "exit code 3: no file",
-        "job attempts a": "exit code 3: no file",
-        "job events a": "1 task ",
-        "job timeline a": "e1",
+        "job history a --task 0": "exit code 3: no file",
+        "job history a": "1 task ",
+        "job history a --chart": "e1",
         "executor list": "alive,health-unknown",
         "executor get e1 --json": '"connected":null',
-        "executor tasks e1": "has no tasks",
+        "executor get e1": "has no tasks",
         "schedule list": "NAME",
         "project list": "default",
     }.items():

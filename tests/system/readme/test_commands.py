@@ -102,7 +102,7 @@ def test_three_masters_without_peers_each_warn_that_they_are_alone(hosts: list[H
 def test_the_error_for_peers_that_are_added_later_has_commands_that_work(hosts: list[Host], keeps_jobs: bool):
     alone = hosts[0].start(master_of_three(0))
     alone.wait_for("role=leader")
-    hosts[0].run("tiflow job submit examples/command.toml --id early")
+    hosts[0].run("tiflow job run -d examples/command.toml --id early")
     alone.stop()
 
     refused = hosts[0].run(f"{master_of_three(0)} --peers {PEERS}", check=False)

@@ -42,7 +42,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluster: Cluster):
     admin, file, own = cluster.client(), cluster.directory / "e7.token", cluster.data_dir("e7") / "tls"
-    file.write_text(cluster.cli("executor", "token", "--name", "e7", check=True).stdout)
+    file.write_text(cluster.cli("token", "create", "e7", "--role", "executor", check=True).stdout)
     cluster.join_executor("e7", file)
     cluster.wait_executors(1)
     first = (own / "executor.pem").read_bytes()

@@ -253,7 +253,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
 
         # an executor that has missed the whole rotation says what it needs
         cluster.restart("late")
-        eventually(lambda: "if the CA was rotated, save the output of `tiflow executor token" in cluster.log("late"))
+        eventually(lambda: "if the CA was rotated, save the output of `tiflow token create" in cluster.log("late"))
         (tmp_path / "late.token").write_text(admin.tokens.create_for_executor("late"))
         cluster.wait_executors(2, within_s=40)
         assert "lease_lost" not in cluster.log("e1")

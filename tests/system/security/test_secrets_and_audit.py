@@ -154,11 +154,11 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     assert ("e1", "payroll/db for payroll:audited") in [
         (one.principal, one.object) for one in admin.admin.audit.read(project="payroll")
     ]
-    assert "intact" in cluster.cli("audit", "verify", check=True).stdout
+    assert "intact" in cluster.cli("audit", "--verify", check=True).stdout
 
     file = cluster.data_dir(lines[0]["master"]) / "audit/audit.log"
     file.write_text(file.read_text().replace('"principal":"ops"', '"principal":"eve"'))
-    done = cluster.cli("audit", "verify")
+    done = cluster.cli("audit", "--verify")
     assert done.returncode == 1
     assert "was changed" in done.stdout
 

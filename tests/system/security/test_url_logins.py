@@ -45,7 +45,7 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
             list(viewer.admin.cluster_events()),
             viewer._masters.call(api.GetResultStore()),
         ]
-        seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("cluster", "status").stdout]
+        seen += [cluster.log("m1"), cluster.log("e1"), cluster.get("m1"), cluster.cli("status", "-o", "wide").stdout]
         for job in viewer.jobs():
             seen += [
                 viewer.job(job.id).info(),

@@ -108,7 +108,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
 
     new = Cluster(masters=3, executors=0, slots=3)
     needs_key = {"job a", "job payment-a", "schedule order", "secret default/card"}
-    code, report = run(new, "cluster", "backup", "verify", backup)
+    code, report = run(new, "cluster", "backup", "--verify", backup)
     assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key)
     code, report = restore(new, "m1", backup)
     assert (code, named(report), new.data_dir("m1").exists()) == (5, needs_key, False)
@@ -144,16 +144,25 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     certificate = ["--ca-path", "certificates/ca.pem", "--cert-path", "certificates/m1.pem"]
     certificate += ["--key-path", "certificates/m1-key.pem"]
     whole, partial = tmp_path / "whole", tmp_path / "partial"
-    assert run(old, "raft", "backup", old.data_dir("m1"), whole, *certificate)[1]["result"] == "ok"
+    assert run(old, "cluster", "backup", "--offline", old.data_dir("m1"), whole, *certificate)[1]["result"] == "ok"
     old.kill_host("e1")
-    assert named(run(old, "raft", "backup", old.data_dir("m1"), partial, *certificate)[1]) == {"job on-executor"}
+    assert named(run(old, "cluster", "backup", "--offline", old.data_dir("m1"), partial, *certificate)[1]) == {
+        "job on-executor"
+    }
     from_disk = run(
-        old, "raft", "backup", old.data_dir("m1"), tmp_path / "disk", "--executor-dir", old.data_dir("e1")
+        old,
+        "cluster",
+        "backup",
+        "--offline",
+        old.data_dir("m1"),
+        tmp_path / "disk",
+        "--executor-dir",
+        old.data_dir("e1"),
     )
     assert from_disk[1]["result"] == "ok"
 
     new = Cluster(masters=1, executors=0)
-    for code, expected in ((1, run(new, "cluster", "backup", "verify", partial)), (5, restore(new, "m1", partial))):
+    for code, expected in ((1, run(new, "cluster", "backup", "--verify", partial)), (5, restore(new, "m1", partial))):
         assert (expected[0], named(expected[1])) == (code, {"job on-executor"})
     assert restore(new, "m1", partial, "--data-from", whole)[1]["result"] == "ok"
     client = new_cluster(new).client()
@@ -172,7 +181,7 @@ def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
     for directory in (own, tmp_path / "other", tmp_path / "successor"):
         create_authority(directory / "tls", days=1)
     Authority.in_directory(tmp_path / "successor/tls").succeed(Authority.in_directory(own / "tls"))
-    cluster.cli("raft", "backup", str(own), str(backup), check=True)
+    cluster.cli("cluster", "backup", "--offline", str(own), str(backup), check=True)
 
     def outcome(keys: Path) -> tuple[int, list[str]]:
         where = "--data-dir", tmp_path / f"with-{keys.name}", "--advertise-addr", "127.0.0.1:1"
@@ -206,6 +215,6 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     eventually(lambda: seen.isdisjoint(directory.iterdir()))
     cluster.kill("m1")
     assert len([path for path in directory.glob("*.backup") if "incomplete" not in path.name]) == 1
-    code, report = run(cluster, "cluster", "backup", "verify", directory)
+    code, report = run(cluster, "cluster", "backup", "--verify", directory)
     assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun", "job fail"})
     assert named(restore(cluster, "m1", directory)[1]) == {"job lost", "job fail"}

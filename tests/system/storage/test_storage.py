@@ -138,9 +138,9 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
     eventually(lambda: client.admin.cluster_status().metadata.backup_at_ms > now_ms)
     cluster.kill_host("e1")
     cluster.kill("m1")
-    cluster.cli("raft", "backup", str(cluster.data_dir("m1")), str(tmp_path / "offline"))
+    cluster.cli("cluster", "backup", "--offline", str(cluster.data_dir("m1")), str(tmp_path / "offline"))
 
-    verified = json.loads(cluster.cli("cluster", "backup", "verify", str(scheduled), "--json").stdout)
+    verified = json.loads(cluster.cli("cluster", "backup", "--verify", str(scheduled), "--json").stdout)
     assert (verified["result"], verified["jobs"], verified["archived_jobs"]) == ("ok", 1, 2)
     address = cluster.addresses["m1"]
     for source in (tmp_path / "offline", tmp_path / "online"):
@@ -171,15 +171,19 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
     cluster.kill("m1")
     for path in directory.glob("raft/archive.db*"):
         path.write_bytes(b"damaged" * 1_000)
-    assert "archived jobs;" in cluster.cli("raft", "backup", str(directory), str(tmp_path / "offline")).stderr
+    assert (
+        "archived jobs;"
+        in cluster.cli("cluster", "backup", "--offline", str(directory), str(tmp_path / "offline")).stderr
+    )
     shutil.rmtree(directory)
     address = cluster.addresses["m1"]
     own = "--data-dir", str(directory), "--advertise-addr", address, "--peers", address
-    refused = cluster.cli("raft", "restore", str(tmp_path / "offline"), *own)
+    refused = cluster.cli("cluster", "restore", str(tmp_path / "offline"), *own)
     assert "use --allow-loss" in refused.stderr
     assert "job active of project default: 1 of its checkpoints" in refused.stdout
     assert (
-        "without the values" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
+        "without the values"
+        in cluster.cli("cluster", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
     )
     cluster.restart("m1")
     assert job_module.checkpoints(client.job("active")).get("small") == b"active"

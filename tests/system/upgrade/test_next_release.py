@@ -75,7 +75,7 @@ def test_a_job_that_a_newer_leader_has_accepted_runs_under_an_older_leader(
     cluster.client().command(["true"], id="plain")
     # directly to the leader, because an older follower would reject it
     submitted = cli(
-        next_release, "--master-addrs", cluster.addresses["m3"], "job", "submit", str(large), "--id", "large"
+        next_release, "--master-addrs", cluster.addresses["m3"], "job", "run", "-d", str(large), "--id", "large"
     )
     assert submitted.returncode == 0, submitted.stderr
     lead(cluster, "m1")
@@ -136,7 +136,7 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
     eventually(lambda: f"finalized: master {last} is unreachable;" in refusal_to_finalize(client))
     cluster.patch("m3", patch(next_release))
     cluster.restart("m3")
-    eventually(lambda: "finalize-upgrade`, or wait 23h59m" in cluster.cli("cluster", "status").stdout, within_s=30)
+    eventually(lambda: "finalize-upgrade`, or wait 23h59m" in cluster.cli("status", "-o", "wide").stdout, within_s=30)
 
     eventually(lambda: "uses format 99" in cluster.cli("cluster", "finalize-upgrade").stdout)
 

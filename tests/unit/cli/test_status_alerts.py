@@ -55,4 +55,4 @@ def test_many_alerts_of_one_topic_do_not_hide_another(capsys: pytest.CaptureFixt
     status._show_alerts(alerts_of(replace(HEALTHY, problems=problems)))
 
     output = capsys.readouterr().out
-    assert "tiflow job errors j\n  and 4 more: tiflow status -o wide" in output
+    assert "tiflow job get j\n  and 4 more: tiflow status -o wide" in output

@@ -47,7 +47,7 @@ from tiflow.cli.common.output import print_data, print_table
     "--tokens",
     metavar="NAME:ROLE:FILE",
     multiple=True,
-    help="Accept the token in FILE; may be repeated. See `tiflow token generate`.",
+    help="Accept the token in FILE; may be repeated. See `tiflow token create --offline`.",
 )
 @click.option(
     "--open-join/--no-open-join",

@@ -129,7 +129,9 @@ def _allowed_name(principal: Principal, name: str) -> str:
         check_id("name", name)
         return name
     if principal.role != JOIN and not (principal.kind == EXECUTOR and principal.key_id):
-        raise FailedPrecondition("an executor gets a certificate only for a token from `tiflow executor token`")
+        raise FailedPrecondition(
+            "an executor gets a certificate only for a token from `tiflow token create --role executor`"
+        )
     if "*" in name:
         raise InvalidArgument(f"name: is missing; set --name to one that matches {principal.name}")
     check_id("name", name)

@@ -18,13 +18,13 @@ def check_same_peers(config: MasterConfig) -> None:
     peers = ",".join(config.raft.peers)
     keys = " ".join(name for name in (OWN_TLS, "secret-keys") if Path(config.data_dir, name).exists())
     save = (
-        f"tiflow raft backup {directory} single.backup && "
+        f"tiflow cluster backup --offline {directory} single.backup && "
         f"(umask 077 && tar -C {directory} -cf keys.tar {keys or '-T /dev/null'}) && "
         f"mv {directory} {directory}.old"
     )
     restore = (
         "(umask 077 && mkdir -p keys.tmp && tar -C keys.tmp -xf keys.tar) && "
-        f"tiflow raft restore single.backup --data-dir {directory} --advertise-addr {config.advertise_addr} "
+        f"tiflow cluster restore single.backup --data-dir {directory} --advertise-addr {config.advertise_addr} "
         f"--peers {peers} --keys keys.tmp && rm -r keys.tmp keys.tar"
     )
     raise FailedPrecondition(

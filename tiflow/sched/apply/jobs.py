@@ -195,7 +195,7 @@ def check_deletions(state: Tables, count: int) -> None:
     if len(state.deleted) + count > (most := state.limits.deleted_max):
         raise ResourceExhausted(
             f"{most} deletions of jobs are not in the metadata database yet; check that it can be reached "
-            "(`tiflow cluster status`)"
+            "(`tiflow status -o wide`)"
         )
 
 

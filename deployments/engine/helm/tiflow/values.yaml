@@ -272,7 +272,7 @@ metadata:
 security:
   # tls.crt and tls.key of the certificate authority (CA). Only masters get it.
   caSecret: ""
-  # Each of these has a `token` from `tiflow token generate`, and `ca.crt`, a copy of tls.crt of the CA.
+  # Each of these has a `token` from `tiflow token create --offline`, and `ca.crt`, a copy of tls.crt of the CA.
   # For executors, to join:
   joinSecret: ""
   # For Prometheus:

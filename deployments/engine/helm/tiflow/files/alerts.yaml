@@ -160,5 +160,5 @@ groups:
         for: 5m
         labels: {severity: page, job: tiflow}
         annotations:
-          summary: "Job {{ $labels.exported_job }} cannot replicate; `tiflow job explain` says why."
+          summary: "Job {{ $labels.exported_job }} cannot replicate; `tiflow job get` says why."
           runbook_url: docs/runbooks.md#tiflowreplicationwaiting

@@ -101,7 +101,7 @@ def main() -> None:
         if purpose == "autoscaler":
             data = new_certificate(ca)
         else:
-            data = {} if "token" in old else {"token": tiflow("token", "generate")}
+            data = {} if "token" in old else {"token": tiflow("token", "create", "--offline")}
         save(name, data | {"ca.crt": ca["tls.crt"]}, exists=bool(old))
 
 
