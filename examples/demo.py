@@ -24,7 +24,6 @@ from rich.table import Table
 from wordcount import count_words
 
 import tiflow
-from tiflow.client import job as job_module
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
@@ -119,7 +118,7 @@ def finish_counts(client: "tiflow.Client", job_id: str) -> tuple[Counter[int], i
     """
     gone = {executor.uid for executor in client.admin.executors() if executor.state == "gone"}
     finishes: dict[int, dict[int, list[str]]] = {}
-    for ended in job_module.task_ends(client.job(job_id)):
+    for ended in client.job(job_id).history(ends=True).ends:
         if ended.outcome == "succeeded":
             for index in range(ended.start, ended.stop):
                 finishes.setdefault(index, {}).setdefault(ended.attempt, []).append(ended.executor)

@@ -214,7 +214,14 @@ class Job(HasFuture[R_co]):
         return job_steps(self._client._masters.call(api.ListSteps(self.id, self.uid, start, limit)))
 
     def history(
-        self, index: int | None = None, *, group: str = "", attempts: bool = False, from_ms: int = 0, to_ms: int = 0
+        self,
+        index: int | None = None,
+        *,
+        group: str = "",
+        attempts: bool = False,
+        ends: bool = False,
+        from_ms: int = 0,
+        to_ms: int = 0,
     ) -> JobHistory:
         """Return what has happened to the job and to its tasks.
 
@@ -223,6 +230,7 @@ class Job(HasFuture[R_co]):
             group: Name of the task's group. Default: the first group.
             attempts: Also ask the executors for the times and the resources of the attempts. Neighboring attempts
                 are merged if there are more than 5,000.
+            ends: Also read every recorded end of the job's tasks. Unlike `JobHistory.tasks`, these are complete.
             from_ms: Without `index`, only include attempts that ran at or after this time.
             to_ms: Without `index`, only include attempts that ran at or before this time. Default: no end.
 
@@ -234,6 +242,8 @@ class Job(HasFuture[R_co]):
             group = _first_group(self.info())
         log = call(api.GetJobStory(self.id, group, index, self.uid))
         history = JobHistory(self._events(), log.steps, log.omitted)
+        if ends:
+            history = replace(history, ends=tuple(task_ends(self)))
         if not attempts:
             return history
         if index is not None:

@@ -82,11 +82,11 @@ def read_logs(
                 raise unanswered
             gone = [executor.name for executor in masters.call(api.ListExecutors()) if executor.state == "gone"]
             reason = why_no_output(_task(masters, id, request), request.attempt, gone)
-            error = NoOutput(
+            missing = NoOutput(
                 f"task {request.index} of group {request.group} of job {id} has no output: {reason.text}"
             )
-            error.reason = reason
-            raise error
+            missing.reason = reason
+            raise missing
         time.sleep(POLL_S)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import CheckpointInfo, JobEvent, JobInfo, TaskInfo, TaskStep
+from tiflow.views.records import CheckpointInfo, Ended, JobEvent, JobInfo, TaskInfo, TaskStep
 from tiflow.views.steps import JobSteps
 
 ATTEMPTS_MAX = 5_000  #: in one answer
@@ -81,6 +81,7 @@ class JobHistory(Struct, frozen=True):
     attempts: tuple[Attempt, ...] = ()  #: the measured attempts in the order of their starts, if requested
     attempts_omitted: int = 0  #: as `Timeline.omitted`
     missing: dict[str, str] = {}  #: by name of an executor: why its measurements are missing
+    ends: tuple[Ended, ...] = ()  #: ends of tasks with a result or an error, oldest first, if requested
 
     def __iter__(self) -> Iterator[JobEvent]:
         return iter(self.events)

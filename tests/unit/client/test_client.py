@@ -69,7 +69,8 @@ def test_a_job_with_commands_is_submitted(client: Client, master: Any):
 
     group = master.specs[job.id].groups[0]
     assert job.id.startswith("j-")
-    assert group.work == Command(("echo", "{index}"), {"A": "b"}, "/tmp")
+    assert group.work == Command(("echo", "{index}"), "/tmp")
+    assert group.env == {"A": "b"}
     assert group.count == 4
 
 
@@ -80,11 +81,12 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         "labels": {"a": "b"},
         "selectors": ["zone=eu"],
         "resources": {"gpu": 1},
-        "placement": tiflow.PlacementPolicy(max_per_executor=1),
-        "retries": 0,
-        "timeout_s": 1.5,
-        "grace_s": 2,
-        "limits": tiflow.Limits(memory_bytes=1 << 30),
+        "placement": {"max_per_executor": 1},
+        "retries": 1,
+        "backoff": 0.5,
+        "timeout": 1.5,
+        "grace": 2,
+        "ulimits": {"memory": 1 << 30},
     }
     client.command(["true"], **common)
     start_map(client, len, ["a"], **common)
@@ -103,12 +105,11 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
 @pytest.mark.parametrize(
     ("options", "kind", "message"),
     [
-        ({"timeout": 3}, TypeError, "unexpected keyword argument 'timeout'; did you mean timeout_s?"),
-        ({"retry": 3}, InvalidArgument, "retry = 3: must be a tiflow.RetryPolicy"),
+        ({"timeout_s": 3}, TypeError, "unexpected keyword argument 'timeout_s'; did you mean timeout?"),
         ({"labels": {"a": 1}}, InvalidArgument, "labels = {'a': 1}: each entry must be a string"),
         ({"count": 2, "items": ["a"]}, InvalidArgument, "count = 2: conflicts with items"),
-        ({"timeout_s": float("inf")}, InvalidArgument, "timeout_s = inf: must be a finite number"),
-        ({"grace_s": "3"}, InvalidArgument, "grace_s = '3': must be a number"),
+        ({"timeout": float("inf")}, InvalidArgument, "timeout = inf: must be a finite number"),
+        ({"grace": "3"}, InvalidArgument, 'grace = "3": is not a duration'),
         ({"selectors": "zone=eu"}, InvalidArgument, "selectors = 'zone=eu': must be a list, for example"),
         ({"outputs": "*.csv"}, InvalidArgument, r"outputs = '\*.csv': must be a list"),
     ],
@@ -149,8 +150,8 @@ def test_an_invalid_config_is_refused_before_it_is_sent(client: Client, master: 
     ("options", "message"),
     [
         ({"selectors": ["node~("]}, "selectors: the regex '\\(' does not compile"),
-        ({"timeout_s": -1}, "timeout_s = -1: must be between 0 and"),
-        ({"retries": 0}, "retry.attempts = 601: must be between 1 and 600"),
+        ({"timeout": -1}, "timeout = -1: must be between 1ms and"),
+        ({"retries": 600}, "retries = 600: must be between -1 and 599"),
     ],
 )
 def test_options_of_a_pool_are_checked_before_it_is_submitted(
@@ -198,7 +199,7 @@ def test_a_reported_status_is_decoded_as_a_table(report: bytes, status: dict[str
 
 def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
     assert master.specs[client.command(["true"], timeout=0.0004).id].groups[0].timeout_ms == 1
-    with pytest.raises(InvalidArgument, match="timeout"):
+    with pytest.raises(InvalidArgument, match="deadline"):
         client.command(["true"], deadline=-0.0004)
 
 
