@@ -1122,8 +1122,10 @@ encode = msgpack.Encoder().encode
 
 def encode_request(request: Request[Any]) -> bytes:
     for name in request.__struct_fields__:
-        if isinstance(part := getattr(request, name), Record):
-            share_defaults(part)
+        value = getattr(request, name)
+        for part in value if type(value) is tuple else (value,):
+            if isinstance(part, Record):
+                share_defaults(part)
     try:
         return encode(request)
     except OverflowError:

@@ -100,7 +100,7 @@ def test_concurrent_changes_of_a_schedule_all_take_effect(cluster: Cluster):
 def test_a_join_token_ends_with_the_certificates_of_its_executor(cluster: Cluster):
     client = cluster.client()
     for name in ("fleet-1", "fleet-2"):
-        client.tokens.create(name, "join", ttl_s=900)
+        client.tokens.create(name, "join", ttl=900)
 
     client.admin.revoke_certificates("fleet-1")
 

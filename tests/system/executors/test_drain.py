@@ -83,7 +83,7 @@ def test_tasks_that_run_at_the_deadline_of_a_drain_are_stopped_and_run_elsewhere
     done = cluster.cli("executor", "drain", "e1", "--deadline", "1s", "--wait", check=True, timeout_s=60)
 
     assert "executor e1 is drained; running tasks: 0" in done.stdout
-    assert client.admin.drain("e1", deadline_s=3_600).drain_left_ms == 0, "the deadline cannot be extended"
+    assert client.admin.drain("e1", deadline=3_600).drain_left_ms == 0, "the deadline cannot be extended"
     assert tasks_per_executor(cluster, polite.id) == {"e2": 1}
     assert (polite.info().failed, stubborn.info().failed) == (0, 0)
     assert client.admin.undrain("e1").drain is False

@@ -109,7 +109,7 @@ def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_clust
     canceled.cancel()
     eventually(lambda: canceled.info().state == "canceled")
     client.job(canceled.id).delete()
-    client.admin.drain("e1", deadline_s=0)
+    client.admin.drain("e1", deadline=0)
     eventually(lambda: moved.info().running == 0)
 
     assert "lease_lost" not in cluster.log("e1")

@@ -114,7 +114,7 @@ def test_each_route_has_a_row_and_each_row_a_route(web: Web):
 
 def test_a_caller_without_a_valid_proof_gets_only_probes_and_the_login_page(web: Web):
     callers = web.callers
-    expired, revoked, valid = callers.token("admin", ttl_s=1), callers.token("admin"), callers.token("admin")
+    expired, revoked, valid = callers.token("admin", ttl=1), callers.token("admin"), callers.token("admin")
     proofs: dict[str, Proof] = {
         "none": "",
         "nonsense": "x",

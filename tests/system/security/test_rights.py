@@ -120,7 +120,7 @@ def test_a_request_class_without_its_own_right_cannot_be_defined(base: Any):
 
 
 def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
-    expired, revoked, valid = callers.token("admin", ttl_s=1), callers.token("admin"), callers.token("admin")
+    expired, revoked, valid = callers.token("admin", ttl=1), callers.token("admin"), callers.token("admin")
     proofs = {
         "none": "",
         "nonsense": "x",

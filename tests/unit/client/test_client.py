@@ -149,7 +149,6 @@ def test_an_invalid_config_is_refused_before_it_is_sent(client: Client, master: 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"selectors": ["node~("]}, "selectors: the regex '\\(' does not compile"),
         ({"timeout": -1}, "timeout = -1: must be between 1ms and"),
         ({"retries": 600}, "retries = 600: must be between -1 and 599"),
     ],

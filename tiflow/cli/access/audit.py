@@ -33,7 +33,7 @@ def audit(by: str, project: str, refused: bool, since_s: float, limit: int, veri
     """
     if verify:
         return _verify()
-    lines = connect().admin.audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)
+    lines = connect().admin.audit.read(since=since_s, by=by, project=project, refused=refused, limit=limit)
     if shows_data():
         for line in lines:
             print_record(line, line.object)

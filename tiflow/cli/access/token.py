@@ -84,13 +84,13 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
     if role == "executor" and (projects or ttl == "never"):
         raise click.UsageError("the token of an executor must expire, and cannot have a --project")
     if ttl == "never":
-        print_token(connect().tokens.create(name, role, projects=projects, ttl_s=None))
+        print_token(connect().tokens.create(name, role, projects=projects, ttl=None))
         return
     ttl_s = parse_duration_ms(ttl, "--ttl", 1_000, TTL_MS_MAX) / 1_000
     if role == "executor":
-        print_token(connect().tokens.create_for_executor(name, ttl_s=ttl_s))
+        print_token(connect().tokens.create_for_executor(name, ttl=ttl_s))
     else:
-        print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
+        print_token(connect().tokens.create(name, role, projects=projects, ttl=ttl_s))
 
 
 def print_token(text: str) -> None:

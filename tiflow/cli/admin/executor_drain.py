@@ -60,7 +60,7 @@ def drain(
     done: dict[str, ExecutorInfo] = {}
 
     def start(name: str) -> "ExecutorInfo":
-        done[name] = client.admin.drain(name, deadline_s=deadline_s)
+        done[name] = client.admin.drain(name, deadline=deadline_s)
         return done[name]
 
     def show(info: "ExecutorInfo") -> None:

@@ -7,10 +7,12 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime
 
 from tiflow.base.arguments import check_type
+from tiflow.base.values import duration_ms
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.audit import AuditCheck, AuditLine, check_chain, decode_line
+from tiflow.spec.options import Duration
 
 
 class AuditLines(tuple[AuditLine, ...]):
@@ -26,26 +28,26 @@ class Audit:
         self._masters = masters
 
     def read(
-        self, *, since_s: float = 86_400, by: str = "", project: str = "", refused: bool = False, limit: int = 1_000
+        self, *, since: Duration = "1d", by: str = "", project: str = "", refused: bool = False, limit: int = 1_000
     ) -> AuditLines:
         """Return the newest lines of all masters.
 
         Args:
-            since_s: Only lines of the last seconds.
+            since: Only lines that are at most this old, in seconds or as in "2h".
             by: Only lines of the caller with this name.
             project: Only lines about this project.
             refused: Only calls that were refused because of their caller.
             limit: Maximum number of lines; 0 means unlimited.
         """
-        check_type("since_s", since_s, float)
+        since_s = duration_ms(since, "since", 0, 1 << 53) / 1_000
         check_type("limit", limit, int)
-        since = datetime.fromtimestamp(max(0.0, time.time() - since_s), UTC)
+        start = datetime.fromtimestamp(max(0.0, time.time() - since_s), UTC)
 
         def matching(address: str) -> Iterator[AuditLine]:
-            for data in self._open(address, int(since.timestamp() * 1_000))[1]:
+            for data in self._open(address, int(start.timestamp() * 1_000))[1]:
                 with suppress(ValueError):  # `verify` reports it
                     line = decode_line(data)
-                    is_wanted = by in ("", line.principal) and project in ("", line.project) and line.time >= since
+                    is_wanted = by in ("", line.principal) and project in ("", line.project) and line.time >= start
                     if is_wanted and (not refused or line.outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED")):
                         yield line
 

@@ -7,13 +7,14 @@ from contextlib import closing
 from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
-from tiflow.base.values import split_commas
+from tiflow.base.values import duration_ms, split_commas
 from tiflow.client.admin.audit import Audit
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.race import race
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
+from tiflow.spec.options import Duration
 from tiflow.views.alerts import alerts_of
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.diagnosis import Diagnosis
@@ -108,21 +109,20 @@ class Admin:
         check_type("bundle", bundle, str)
         return diagnose(self._masters, data_dir, bundle)
 
-    def drain(self, name: str, *, deadline_s: float | None = None) -> ExecutorInfo:
+    def drain(self, name: str, *, deadline: Duration | None = None) -> ExecutorInfo:
         """Place no more tasks on an executor, also after a restart, until `undrain`.
 
         The members of long-running jobs are moved to other executors at once.
 
         Args:
             name: Name of the executor.
-            deadline_s: Time after which running tasks are stopped and placed elsewhere. This does not count as a
+            deadline: Time after which running tasks are stopped and placed elsewhere. This does not count as a
                 failure. Default: they run to their end. A repeated call can only shorten the deadline.
 
         Raises:
             NotFound: The executor does not exist.
         """
-        check_type("deadline_s", deadline_s, float | None)
-        deadline_ms = None if deadline_s is None else round(deadline_s * 1_000)
+        deadline_ms = None if deadline is None else duration_ms(deadline, "deadline", 0, 1 << 53)
         return self._masters.call(api.DrainExecutor(name=name, deadline_ms=deadline_ms))
 
     def undrain(self, name: str) -> ExecutorInfo:
@@ -201,31 +201,30 @@ class Admin:
         with closing(self._masters.stream(api.BackupCluster, limit_s=None)) as parts:
             yield from parts
 
-    def hold(self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 15.0) -> HoldInfo:
+    def hold(
+        self, duration: Duration, *, new_masters: str | Sequence[str] = (), timeout: Duration = 15.0
+    ) -> HoldInfo:
         """Let executors keep their tasks even if all masters stop. Check `unconfirmed` of the result before that.
 
         A hold can be extended, but not ended early. The tasks of a machine that dies meanwhile wait for its end.
 
         Args:
-            duration_s: Duration from now, at most one hour.
+            duration: Duration from now, at most one hour.
             new_masters: Further addresses at which executors look for masters.
-            wait_s: Time limit for executors to confirm the hold.
+            timeout: Time limit for executors to confirm the hold.
 
         Raises:
             FailedPrecondition: The hold was over before all executors had confirmed it.
         """
-        check_type("duration_s", duration_s, float)
-        check_type("wait_s", wait_s, float)
-        low_s, high_s = api.HOLD_MS_MIN // 1_000, api.HOLD_MS_MAX // 1_000
-        if not low_s <= duration_s <= high_s:
-            raise InvalidArgument(f"duration_s = {duration_s:g}: must be between {low_s} and {high_s}")
-        self._masters.call(api.HoldCluster(round(duration_s * 1_000), tuple(split_commas(new_masters))))
-        until_s = time.monotonic() + wait_s
+        hold_ms = duration_ms(duration, "duration", api.HOLD_MS_MIN, api.HOLD_MS_MAX)
+        timeout_ms = duration_ms(timeout, "timeout")
+        self._masters.call(api.HoldCluster(hold_ms, tuple(split_commas(new_masters))))
+        until_s = time.monotonic() + timeout_ms / 1_000
         while (hold := self._masters.call(api.ClusterStatus()).hold) is not None:
             if not hold.unconfirmed or time.monotonic() >= until_s:
                 return hold
             time.sleep(0.2)
-        raise FailedPrecondition(f"the hold of {duration_s:g} s ended before it was confirmed; use a longer one")
+        raise FailedPrecondition(f"the hold of {hold_ms / 1_000:g} s ended before it was confirmed; use a longer one")
 
     def transfer_leadership(self, to: str = "") -> str:
         """Transfer the leadership to another master, and return the address of the new leader.

@@ -4,11 +4,13 @@ import re
 from collections.abc import Sequence
 
 from tiflow.base.arguments import check_type
-from tiflow.errors import InvalidArgument, NotFound
+from tiflow.base.values import duration_ms
+from tiflow.errors import NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import JOIN
 from tiflow.security.tokens import DEFAULT_TTL_S, ID, TokenInfo, new_token, parse
+from tiflow.spec.options import Duration
 
 
 class Tokens:
@@ -16,14 +18,14 @@ class Tokens:
 
     Example::
 
-        token = client.tokens.create("nightly", "submitter", projects=["research"], ttl_s=86_400)
+        token = client.tokens.create("nightly", "submitter", projects=["research"], ttl="1d")
     """
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
 
     def create(
-        self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = DEFAULT_TTL_S
+        self, name: str, role: str, *, projects: Sequence[str] = (), ttl: Duration | None = DEFAULT_TTL_S
     ) -> str:
         """Return a new token. It cannot be read again, because the masters get only a digest of it.
 
@@ -33,30 +35,28 @@ class Tokens:
             name: Name of its user, for the history of jobs and the audit log.
             role: viewer, submitter, operator, admin, or metrics.
             projects: Projects to which the role is limited. Default: all.
-            ttl_s: Time after which it expires. Default: 90 days. None: never.
+            ttl: Time after which it expires. Default: 90 days. None: never.
 
         Raises:
             InvalidArgument: An argument is invalid.
             NotFound: A project does not exist.
         """
         check_type("projects", projects, Sequence[str])
-        return self._create("tf", name, role, tuple(projects), ttl_s)
+        return self._create("tf", name, role, tuple(projects), ttl)
 
-    def create_for_executor(self, name: str, *, ttl_s: float = 900.0) -> str:
-        """Return a token with which one executor can join under this name, within `ttl_s`.
+    def create_for_executor(self, name: str, *, ttl: Duration = 900.0) -> str:
+        """Return a token with which one executor can join under this name, within `ttl`.
 
         Raises:
             FailedPrecondition: The masters sign no certificates.
         """
-        return self._create("tj", name, JOIN, (), ttl_s)
+        return self._create("tj", name, JOIN, (), ttl)
 
-    def _create(self, prefix: str, name: str, role: str, projects: tuple[str, ...], ttl_s: float | None) -> str:
-        check_type("ttl_s", ttl_s, float | None)
-        if ttl_s is not None and not 1 <= ttl_s <= api.TTL_MS_MAX / 1_000:
-            raise InvalidArgument(f"ttl_s = {ttl_s}: must be between 1 and {api.TTL_MS_MAX // 1_000}, or None")
+    def _create(self, prefix: str, name: str, role: str, projects: tuple[str, ...], ttl: Duration | None) -> str:
+        ttl_ms = 0 if ttl is None else duration_ms(ttl, "ttl", 1_000, api.TTL_MS_MAX)
         authority = self._masters.call(api.GetAuthority(for_executor=prefix == "tj"))
         token = new_token(authority, prefix=prefix)
-        self._masters.call(api.CreateToken(*parse(token), name, role, projects, round((ttl_s or 0) * 1_000)))
+        self._masters.call(api.CreateToken(*parse(token), name, role, projects, ttl_ms))
         return token
 
     def list(self) -> tuple[TokenInfo, ...]:
