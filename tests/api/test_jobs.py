@@ -163,7 +163,7 @@ def test_a_worker_process_that_dies_fails_only_its_own_task(cluster: Cluster):
     others = start_map(cluster.client(), "marks:echo", range(50), path=WORK)
 
     assert "exit code 3" in next(job.results(details=True)).error
-    assert [result.value for result in others.results()] == list(range(50))
+    assert list(others.results()) == list(range(50))
 
 
 def test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks(cluster: Cluster, tmp_path: Path):
@@ -172,7 +172,7 @@ def test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks(c
     job = start_map(client, "marks:fork", [str(file)] * 30, path=WORK)
     assert all(result.ok for result in job.results(details=True))
     others = start_map(client, "marks:echo", ["x" * 100] * 20_000, path=WORK)
-    assert all(result.ok for result in others.results())
+    assert all(result.ok for result in others.results(details=True))
 
     parents = [line["index"] for line in marks.read(file) if line["event"] == "parent"]
     assert sorted(parents) == list(range(30)), "each ran once, and no child took tasks of the batch"

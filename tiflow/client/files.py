@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from tiflow.errors import InvalidArgument, Unavailable
@@ -22,7 +22,6 @@ class TaskFile:
     executor: str  #: name of the executor that has the file
     address: str  #: address of that executor
     job_uid: int  #: unique number of the job's submission
-    _channels: ExecutorChannels = field(compare=False, repr=False)
 
     def read(self) -> Iterator[bytes]:
         """Yield the content of the file, in parts. Raises NotFound or Unavailable."""
@@ -31,7 +30,8 @@ class TaskFile:
         request = FetchRequest(
             job_uid=self.job_uid, group=self.group, index=self.index, attempt=self.attempt, file=self.name
         )
-        return self._channels.read(self.address, request)
+        channels: ExecutorChannels = vars(self)["_channels"]
+        return channels.read(self.address, request)
 
     def path_below(self, directory: Path, *, alone: bool) -> Path:
         """Return the path for saving the file below a directory.
@@ -78,7 +78,6 @@ def list_files(
                 executor=executor.name,
                 address=executor.address,
                 job_uid=job.uid,
-                _channels=channels,
             )
             for file in found
         ]
@@ -86,6 +85,8 @@ def list_files(
     for file in files:
         newest[file.group, file.index] = max(newest[file.group, file.index], file.attempt)
     files = [file for file in files if file.name and file.attempt == newest[file.group, file.index]]
+    for file in files:
+        vars(file)["_channels"] = channels  # not a field, because the fields are printed as JSON
     listed = FileList(sorted(files, key=lambda file: (file.group, file.index, file.name)))
     keeping = {group.name for group in (job.spec.groups if job.spec is not None else ()) if group.outputs}
     lost: Counter[str] = Counter()

@@ -19,7 +19,7 @@ class JobClient(Client):
         return self._client.run_python(work, items)
 
     def fetch(self, handle: tiflow.JobHandle) -> list[Item]:
-        return [result.value for result in handle.results()]
+        return list(handle.results())
 
 
 class PoolClient(Client):

@@ -52,7 +52,7 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
 ):
     cluster = new_cluster(masters=3, executors=2, tls=True)
     results = start_map(cluster.client(), "operator:neg", list(range(200)))
-    assert sorted(one.value for one in results.results()) == [-i for i in reversed(range(200))]
+    assert sorted(results.results()) == [-i for i in reversed(range(200))]
     mark = tmp_path / "mark"
     job = cluster.client().command(["sh", "-c", f"echo x >> {mark}; test $(wc -l < {mark}) -gt 1 || sleep 60"])
     eventually(mark.exists)

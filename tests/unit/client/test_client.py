@@ -109,7 +109,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         ({"labels": {"a": 1}}, InvalidArgument, "labels = {'a': 1}: each entry must be a string"),
         ({"count": 2, "items": ["a"]}, InvalidArgument, "count = 2: conflicts with items"),
         ({"timeout": float("inf")}, InvalidArgument, "timeout = inf: must be a finite number"),
-        ({"grace": "3"}, InvalidArgument, 'grace = "3": is not a duration'),
+        ({"grace": "soon"}, InvalidArgument, 'grace = "soon": is not a duration'),
         ({"selectors": "zone=eu"}, InvalidArgument, "selectors = 'zone=eu': must be a list, for example"),
         ({"outputs": "*.csv"}, InvalidArgument, r"outputs = '\*.csv': must be a list"),
     ],
@@ -150,7 +150,7 @@ def test_an_invalid_config_is_refused_before_it_is_sent(client: Client, master: 
     ("options", "message"),
     [
         ({"timeout": -1}, "timeout = -1: must be between 1ms and"),
-        ({"retries": 600}, "retries = 600: must be between -1 and 599"),
+        ({"retries": -2}, "retries = -2: must be between -1 and"),
     ],
 )
 def test_options_of_a_pool_are_checked_before_it_is_submitted(
