@@ -40,7 +40,6 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.python import hints
 from tiflow.python.encoding import call_item
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -503,7 +502,7 @@ class CallsJob:
             if future is None:  # the call was canceled, or the row was received twice
                 continue
             if row.outcome != "succeeded" and not row.exception:
-                error = hints.with_own_versions(row.error or row.outcome)
+                error = row.error or row.outcome
                 self._queue.finish(future, TaskFailed(error, self.id, row.group, index))
             elif isinstance(value, bytes):
                 self._queue.finish(future, value)
