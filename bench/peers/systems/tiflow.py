@@ -8,6 +8,7 @@ import tiflow
 from bench import processes
 from bench.peers.system import WORKERS, Client, System
 from bench.peers.task import Item, work
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster
 
 
@@ -15,10 +16,10 @@ class JobClient(Client):
     def __init__(self, client: tiflow.Client) -> None:
         self._client = client
 
-    def submit(self, items: Sequence[Item]) -> tiflow.JobHandle:
-        return self._client.run_python(work, items)
+    def submit(self, items: Sequence[Item]) -> tiflow.Job[list[Item]]:
+        return start_map(self._client, work, items)
 
-    def fetch(self, handle: tiflow.JobHandle) -> list[Item]:
+    def fetch(self, handle: tiflow.Job[list[Item]]) -> list[Item]:
         return list(handle.results())
 
 
