@@ -12,9 +12,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import tiflow.aio
 from tiflow.aio.cancel import Channel, Scope
 
-import tiflow.aio
 from tests.api.conftest import TENANT
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tiflow.client.display.progress_bar import ProgressBar

@@ -8,8 +8,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.cli.access.config import ContextInfo
 from tiflow.cli.admin.executor_status import ExecutorDetails
 from tiflow.cli.common.several import Deleted
-from tiflow.cli.job.records import JobDescription, LogRecord, SentSignal, StartedJob
-from tiflow.client.files import TaskFile
+from tiflow.cli.job.records import FileRecord, JobDescription, LogRecord, SentSignal, StartedJob
 from tiflow.client.results import Result
 from tiflow.errors import TiflowError
 from tiflow.security.audit import AuditCheck, AuditLine
@@ -61,7 +60,7 @@ LINES = (
     Line("job history good", attempts.JobHistory),
     Line("job results good", Result, is_stream=True),
     Line("job logs good --all", LogRecord, is_stream=True),
-    Line("job files good", list[TaskFile]),
+    Line("job files good", list[FileRecord]),
     Line("job pause stuck", _Job),
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),

@@ -23,6 +23,17 @@ class JobDescription(Struct, frozen=True):
     config: Any  #: of a long-running job; otherwise None
 
 
+class FileRecord(Struct, frozen=True):
+    """An output file of a task."""
+
+    group: str
+    index: int
+    attempt: int
+    name: str
+    size_bytes: int
+    executor: str
+
+
 class LogRecord(Struct, frozen=True):
     """A part of a task's output."""
 
