@@ -289,7 +289,7 @@ class Job:
         self._stop_task(master, UPDATED)
 
     def restart(self) -> None:
-        """Restart all members, like `tiflow job restart`. A job that has failed or was canceled continues."""
+        """Restart all members, like `tiflow job retry`. A job that has failed or was canceled continues."""
         if self.state not in ("failed", "canceled"):
             for task in self._tasks.values():
                 self._stop_task(task, RESTARTED)

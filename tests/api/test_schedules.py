@@ -19,9 +19,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     (tmp_path / "job.toml").write_text('argv = ["true"]\nid = "not used"\n'.replace("not used", "other"))
     file = str(tmp_path / "job.toml")
 
-    created = cluster.cli(
-        "schedule", "create", "nightly", "--cron", "30 2 * * *", "--timezone", "Europe/Berlin", "--file", file
-    )
+    created = cluster.cli("deploy", "--id", "nightly", "--cron", "30 2 * * *", "--timezone", "Europe/Berlin", file)
     assert created.returncode == 0, created.stderr
     assert created.stdout.startswith("created schedule nightly; next at ")
     listed = cluster.cli("schedule", "list", check=True).stdout
@@ -42,15 +40,15 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     cluster.cli("schedule", "delete", "nightly", check=True)
     gone = cluster.cli("schedule", "get", "nightly")
     assert (gone.returncode, "schedule tenant:nightly not found" in gone.stderr) == (3, True)
-    assert cluster.client().get(run).state == "succeeded", "its jobs are kept"
+    assert cluster.client().job(run).info().state == "succeeded", "its jobs are kept"
 
 
 def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp_path: Path):
     client, monday, tuesday = cluster.client(), tmp_path / "monday.csv", tmp_path / "tuesday.csv"
     monday.touch()
     (tmp_path / "job.toml").write_text('argv = ["echo", "{item}"]\nitems-glob = "*.csv"\n')
-    words = ["--cron", "* * * * * *", "--paused", "--file", str(tmp_path / "job.toml")]
-    cluster.cli("schedule", "create", "inbox", *words, check=True)
+    words = ["--cron", "* * * * * *", "--paused", str(tmp_path / "job.toml")]
+    cluster.cli("deploy", "--id", "inbox", *words, check=True)
     monday.unlink()
     assert "no file matches" in cluster.cli("schedule", "trigger", "inbox", check=True).stderr
     empty = client.schedules.get("inbox").runs[0]
@@ -63,8 +61,8 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     client.schedules.delete("inbox")
 
     for id in (triggered.id, fired[-1]):
-        client.wait(id, timeout_s=20)
-        assert b"".join(chunk.data for chunk in client.logs(id)).decode() == f"{tuesday}\n"
+        client.job(id).wait(timeout=20)
+        assert b"".join(chunk.data for chunk in client.job(id).logs()).decode() == f"{tuesday}\n"
     group = GroupSpec("g", Command(("true",)), 0, items_file=str(tmp_path / "none"))
     client.schedules.create("lost", JobSpec("", (group,)), "0 0 1 1 *")
     with pytest.raises(FailedPrecondition, match=r"its items cannot be read: items-file = .*none: cannot be read"):
@@ -82,7 +80,7 @@ def test_an_invalid_schedule_is_refused(cluster: Cluster, tmp_path: Path):
         (["--cron", "0 0 */30 2 FRI#5"], "never fires"),
         (["--cron", "* * * * *", "--timezone", "Mars"], 'timezone = "Mars": is not known'),
     ):
-        done = cluster.cli("schedule", "create", "s", *words, "--file", str(tmp_path / "job.toml"))
+        done = cluster.cli("deploy", "--id", "s", *words, str(tmp_path / "job.toml"))
         assert (done.returncode, message in done.stderr) == (2, True), done.stderr
 
 
@@ -95,8 +93,8 @@ def test_schedules_in_the_python_client(cluster: Cluster):
     with pytest.raises(AlreadyExists):
         schedules.create("sdk", TRUE, "* * * * *")
     handle = schedules.trigger("sdk")
-    assert handle.wait(timeout_s=20).state == "succeeded"
-    assert next(client.events(handle.id)).by == "schedule tenant:sdk, by ada"
+    assert handle.wait(timeout=20).state == "succeeded"
+    assert next(client.job(handle.id).history().events).by == "schedule tenant:sdk, by ada"
     assert [one.name for one in schedules.list()].count("sdk") == 1
     resumed = schedules.resume("sdk")
     assert resumed.next_at_ms is not None
@@ -115,8 +113,8 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
     schedules.delete("deploy")
     schedules.create("deploy", spec, "@yearly")
 
-    words = ["--cron", "* * * * * *", "--file", str(tmp_path / "job.toml"), "--replace"]
-    cluster.cli("schedule", "create", "deploy", *words, check=True)
+    words = ["--cron", "* * * * * *", str(tmp_path / "job.toml"), "--replace"]
+    cluster.cli("deploy", "--id", "deploy", *words, check=True)
 
     assert eventually(lambda: schedules.get("deploy").note) == f"skipped: tenant:{run.id} has not ended"
     assert "waiting  " in cluster.cli("schedule", "list", check=True).stdout

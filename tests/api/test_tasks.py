@@ -20,6 +20,7 @@ import pytest
 
 import tiflow
 import tiflow.joblib
+from tests.support.calls import spec_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client.calls import job as calls_job
@@ -40,9 +41,9 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     assert inspect.iscoroutinefunction(fail)
     with pytest.raises(ConnectionError):
         asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
-    with pytest.raises(tiflow.FailedPrecondition, match=r"Only tiflow\.connect"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"Only tiflow\.connect"):
         add.submit(1)
-    with pytest.raises(tiflow.InvalidArgument, match="local = 'no'"):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="local = 'no'"):
         tiflow.connect(local="no")
 
 
@@ -58,7 +59,7 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     ],
 )
 def test_a_wrong_option_is_reported_where_it_is_written(options: dict, message: str):
-    with pytest.raises((TypeError, tiflow.InvalidArgument), match=message):
+    with pytest.raises((TypeError, tiflow.errors.InvalidArgument), match=message):
         add.options(**options)
 
 
@@ -67,7 +68,7 @@ def test_futures_and_handles_pass_between_functions_with_different_options(conne
     last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
 
     assert last.result(LONG_S) == 224
-    specs = [connected.spec(future.job.id) for future in (firsts[0], last)]
+    specs = [spec_of(connected.job(future.job.id)) for future in (firsts[0], last)]
     assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
     assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
     with pytest.raises(ValueError, match="shorter"):

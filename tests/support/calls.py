@@ -1,11 +1,15 @@
 """Starts jobs with a particular client, whereas `Task.start` uses the current one."""
 
+import os
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from tiflow.client import starting
 from tiflow.client.client import Client
 from tiflow.client.job import Job
+from tiflow.client.results import Result
+from tiflow.spec.model import JobSpec
+from tiflow.views.steps import JobSteps
 
 
 def start(client: Client, function: str | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
@@ -13,6 +17,26 @@ def start(client: Client, function: str | Callable[..., Any], /, *args: Any, **o
 
 
 def start_map(
-    client: Client, function: str | Callable[..., Any], /, *iterables: Iterable[Any], **options: Any
+    client: Client, function: str | Callable[..., Any], /, *iterables: Iterable[Any], path: Any = None, **options: Any
 ) -> Job[list[Any]]:
-    return starting.start_map(client, function, iterables, {}, options)
+    """`path` has the directories from which the executors import, as in a job file."""
+    if path is not None:
+        path = [os.path.abspath(entry) for entry in (path if isinstance(path, list | tuple) else [path])]
+    return starting.start_map(client, function, iterables, {}, options, path)
+
+
+def spec_of(job: Job[Any]) -> JobSpec:
+    spec = job.info(spec=True).spec
+    assert spec is not None
+    return spec
+
+
+def steps_of(job: Job[Any], *, start: int = 1, limit: int = 1_000) -> JobSteps:
+    steps = job.info(details=True, steps_from=start, steps_limit=limit).steps
+    assert steps is not None
+    return steps
+
+
+def failures(job: Job[Any]) -> list[Result]:
+    """Wait for the job, and return the records of its failed tasks."""
+    return [result for result in job.results(details=True) if result.state == "failed"]

@@ -26,7 +26,7 @@ class FakeJob:
         self._server = SourceServer(("127.0.0.1", 0)).__enter__()
         try:
             config = {"source-url": self._server.url, **self.config}
-            self.handle = self.cluster.client().run_job("fake", config)
+            self.handle = self.cluster.client().start({"type": "fake", "config": config})
         except BaseException:
             self._server.__exit__(None, None, None)
             raise
@@ -38,7 +38,7 @@ class FakeJob:
         try:
             if error is None:
                 self.handle.cancel()
-                self.handle.wait(timeout_s=30 * SLOWDOWN)
+                self.handle.wait(timeout=30 * SLOWDOWN)
                 self.handle.delete()
         finally:
             self._server.__exit__(kind, error, trace)

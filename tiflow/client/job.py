@@ -16,7 +16,6 @@ from tiflow.base.startup import Deferred
 from tiflow.base.values import parse_duration_ms
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.connection import Connection
-from tiflow.client.display.member_progress import follow_members
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
@@ -31,7 +30,7 @@ from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project
 from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
-from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.spec.steps import check_signal_name
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
 from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
@@ -162,10 +161,7 @@ class Job(HasFuture[R_co]):
                 job = self._wait_until(min(deadline_s, time.monotonic() + PROGRESS_POLL_S))
                 yield job
 
-        first = self.info()
-        if first.long_running:
-            return follow_members(states(first))
-        return follow(states(first), lambda: self.info().waiting)
+        return follow(states(self.info()))
 
     def as_future(self) -> Future[R_co]:
         """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""
@@ -218,7 +214,14 @@ class Job(HasFuture[R_co]):
         return job_steps(self._client._masters.call(api.ListSteps(self.id, self.uid, start, limit)))
 
     def history(
-        self, index: int | None = None, *, group: str = "", attempts: bool = False, from_ms: int = 0, to_ms: int = 0
+        self,
+        index: int | None = None,
+        *,
+        group: str = "",
+        attempts: bool = False,
+        ends: bool = False,
+        from_ms: int = 0,
+        to_ms: int = 0,
     ) -> JobHistory:
         """Return what has happened to the job and to its tasks.
 
@@ -227,6 +230,7 @@ class Job(HasFuture[R_co]):
             group: Name of the task's group. Default: the first group.
             attempts: Also ask the executors for the times and the resources of the attempts. Neighboring attempts
                 are merged if there are more than 5,000.
+            ends: Also read every recorded end of the job's tasks. Unlike `JobHistory.tasks`, these are complete.
             from_ms: Without `index`, only include attempts that ran at or after this time.
             to_ms: Without `index`, only include attempts that ran at or before this time. Default: no end.
 
@@ -238,6 +242,8 @@ class Job(HasFuture[R_co]):
             group = _first_group(self.info())
         log = call(api.GetJobStory(self.id, group, index, self.uid))
         history = JobHistory(self._events(), log.steps, log.omitted)
+        if ends:
+            history = replace(history, ends=tuple(task_ends(self)))
         if not attempts:
             return history
         if index is not None:
@@ -433,10 +439,7 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a workflow, or has ended.
             InvalidArgument: The name or the value is invalid.
         """
-        if not (isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
-            raise InvalidArgument(
-                f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters"
-            )
+        check_signal_name(name)
         try:
             data = calls.encode(value)
         except Exception as error:  # a user's __reduce__ may raise anything

@@ -163,7 +163,7 @@ def decode(data: bytes, path: Path) -> Backup:
             f"{path}: was written by a development version of tiflow and cannot be read; start a new cluster"
         )
     if data[: len(MAGIC)] != MAGIC:
-        raise InvalidArgument(f"{path}: not a backup that `tiflow raft backup` of this version wrote")
+        raise InvalidArgument(f"{path}: not a backup that `tiflow cluster backup --offline` of this version wrote")
     if zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
         raise InvalidArgument(f"{path}: does not match its checksum; copy it again, or back up again")
     try:

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.views.records import ClusterInfo, Explanation, HoldInfo, MasterInfo, MetadataInfo
+from tiflow.views.records import Explanation, HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
@@ -102,14 +102,6 @@ class RaftHealth(Struct, frozen=True):
     trouble: str  #: why the cluster cannot schedule; "" if it can
     warnings: tuple[str, ...]
     masters: tuple[MasterInfo, ...]
-
-
-class ClusterHealth(Struct, frozen=True):
-    """The output of `tiflow cluster status`."""
-
-    healthy: bool
-    trouble: str  #: why the cluster cannot schedule; "" if it can
-    cluster: ClusterInfo
 
 
 class Dashboard(Struct, frozen=True):

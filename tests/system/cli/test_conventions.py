@@ -20,7 +20,7 @@ SCRIPT = '[ {index} = 0 ] || { [ "$TIFLOW_ATTEMPT" = 2 ] || echo early; exit 3; 
 def cluster() -> Iterator[Cluster]:
     with Cluster(masters=1, executors=1) as one:
         for id in ("a", "b", "c"):
-            one.client().run_command(["sh", "-c", SCRIPT], id=id, count=2, retries=1, backoff=0.01).wait()
+            one.client().command(["sh", "-c", SCRIPT], id=id, count=2, retries=1, backoff=0.01).wait()
         yield one
 
 
@@ -38,17 +38,17 @@ def test_an_earlier_attempt_is_not_shown_as_the_latest(cluster: Cluster):
 def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=2)
     client = cluster.client()
-    client.drain("e2")
-    client.run_command(["sh", "-c", "echo text; exit 3"], id="j", retries=0).wait()
-    client.drain("e1")
-    client.undrain("e2")
-    client.retry("j")
-    client.wait("j")
+    client.admin.drain("e2")
+    client.command(["sh", "-c", "echo text; exit 3"], id="j", retries=0).wait()
+    client.admin.drain("e1")
+    client.admin.undrain("e2")
+    client.job("j").retry()
+    client.job("j").wait()
     cluster.kill("e2")
-    eventually(lambda: client.executors(state="gone"))
+    eventually(lambda: client.admin.executors(state="gone"))
 
     with pytest.raises(tiflow.NotFound, match="e2, which is gone; that was attempt 2"):
-        list(client.logs("j"))
+        list(client.job("j").logs())
 
 
 def test_top_and_the_list_show_the_same_progress(cluster: Cluster):
@@ -71,8 +71,8 @@ def test_several_ids_and_the_options_of_other_tools(cluster: Cluster):
         assert done.returncode == code, done.stderr
         return done.stdout + done.stderr * bool(code)
 
-    assert [one["name"] for one in json.loads(run("job errors a b -o=json"))] == ["a", "b"]
-    assert run("job events a nope b", 3).count("submitted") == 2
+    assert [one["name"] for one in json.loads(run("job get a b -o=json"))] == ["a", "b"]
+    assert run("job history a nope b", 3).count("submitted") == 2
     assert {one["name"] for one in json.loads(run("events --job a --job b --output json"))} == {"a", "b"}
     assert run("-w job logs a --task 1 --previous") == "early\n"
     assert run("job tasks a -o wide --utc").count("Z ") >= 3

@@ -41,11 +41,19 @@ for command in sys.argv[1:]:
 """
 OF_CLIENTS = (
     *("status", "whoami", "job run job.toml", "job list", "executor list", "raft status", "top --once", "events"),
-    *("schedule list", "cert ca certs", "token generate", "status -o yaml"),
+    *("schedule list", "cert ca certs", "token create --offline", "status -o yaml"),
 )
 OF_SERVERS = (
-    *("dev", "master", "executor", "cluster backup b", "cluster backup verify b", "raft log .", "raft backup . b"),
-    *("metadata status", "metadata migrate", "doctor --data-dir ."),
+    *(
+        "dev",
+        "master",
+        "executor",
+        "cluster backup b",
+        "cluster backup --verify b",
+        "raft log .",
+        "cluster backup --offline . b",
+    ),
+    *("metadata migrate --check", "metadata migrate", "doctor --data-dir ."),
 )
 
 
@@ -140,7 +148,7 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
 
 def test_commands_work_or_refuse_without_what_windows_lacks(cluster: Cluster, tmp_path: Path):
     of_linux = " ".join(one.name for one in map(Requirement, dependencies(REPOSITORY)) if one.marker)
-    code = AS_ON_WINDOWS + "import tiflow.client.public, tiflow.testing" + COMMANDS
+    code = AS_ON_WINDOWS + "import tiflow.client.starting, tiflow.types, tiflow.testing" + COMMANDS
 
     done = runner(cluster, tmp_path, sys.executable)("-c", code, of_linux, *OF_CLIENTS, *OF_SERVERS)
 

@@ -90,7 +90,7 @@ def check_tasks_are_apart(cluster: Cluster, executor: Executor) -> None:
 
     own = "$PWD/own" if executor.sandbox == "basic" else "$PWD/own $TMPDIR/own"
     script = f"echo x | tee {own} >/dev/null && echo $$ {own} $TIFLOW_TOKEN_FILE && exec sleep 600"
-    cluster.tiflow("job", "submit", "/dev/stdin", input=executor.job("victim", script, OUTPUTS))
+    cluster.tiflow("job", "run", "-d", "/dev/stdin", input=executor.job("victim", script, OUTPUTS))
     pid, *used = until("a running task", lambda: cluster.tiflow("job", "logs", "victim").split())
     paths = [f"{executor.data_dir}/{path}" for path in left] + used
     attack = f"cat /proc/{pid}/comm; grep -ls . {' '.join(paths)} /proc/{pid}/environ; kill {pid} && echo killed; :"

@@ -192,7 +192,7 @@ def reboot(cluster: Cluster) -> None:
 def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
     """The masters have lost their data, and restore the jobs from MySQL."""
     script = "until test -e /marks/rebooted; do sleep 0.2; done"
-    cluster.tiflow("job", "submit", "/dev/stdin", input=f'id = "long"\nargv = ["sh", "-c", "{script}"]')
+    cluster.tiflow("job", "run", "-d", "/dev/stdin", input=f'id = "long"\nargv = ["sh", "-c", "{script}"]')
     query = (*MYSQL, "select id from tiflow.jobs")
     until("the job in MySQL", lambda: "long" in cluster.compose(*query))
     services = cluster.services()
@@ -237,7 +237,7 @@ def call_from_the_host_without_the_first_master(cluster: Cluster) -> None:
 
     until("`raft status` shows a leader", lambda: roles() == ["follower", "leader", "unreachable"])
     environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": str(CONFIG_HOME)}
-    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.connect().executors()", env=environment)
+    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.connect().admin.executors()", env=environment)
     cluster.docker("start", cluster.container(first))
     until("the master is healthy", lambda: cluster.health(first) == "healthy")
 

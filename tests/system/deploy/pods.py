@@ -126,7 +126,7 @@ class Cluster:
         mark = f"$(date +%s%N) >>/marks/{id}-{{index}}"
         script = f"echo b {mark}; sleep {TASK_S}; echo e {mark}"
         job = f'id = "{id}"\nargv = ["sh", "-c", "{script}"]\ncount = {count}\nretries = 2\n'
-        self.tiflow("job", "submit", "/dev/stdin", input=job)
+        self.tiflow("job", "run", "-d", "/dev/stdin", input=job)
 
     def job(self, id: str) -> dict[str, Any]:
         job: dict[str, Any] = json.loads(self.tiflow("job", "get", id, "--json"))

@@ -228,7 +228,7 @@ class Cluster:
 
     def submit(self, id: str, script: str) -> None:
         job = f'id = "{id}"\nretries = 0\nargv = {json.dumps(["sh", "-c", script])}'
-        self.cli("job", "submit", "/dev/stdin", input=job)
+        self.cli("job", "run", "-d", "/dev/stdin", input=job)
 
     def output(self, id: str) -> str:
         self.cli("job", "wait", id)
@@ -249,7 +249,7 @@ class Cluster:
 
 def test_running_processes_keep_their_version_until_they_have_drained(installation, bundles, tmp_path):
     began, go = tmp_path / "began", tmp_path / "go"
-    report = "tiflow version; python -I -c 'import tiflow; print(tiflow.__version__)'"
+    report = "tiflow --version; python -I -c 'import tiflow; print(tiflow.__version__)'"
     with ExitStack() as stack:
         cluster = Cluster(installation, tmp_path, stack)
         eventually((tmp_path / "master/admin-token").exists, WITHIN_S)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, Cluster
 from tests.support.work.rude import POLITE, RUDE
 from tiflow.client.client import Client
@@ -20,9 +21,9 @@ WORK = REPOSITORY / "tests/support/work"
 def outcome(client: Client, name: str) -> Any:
     """Run a polite function as a job. Return its result, its error and its logs."""
     program.renew()
-    job = client.run_python("rude:be_polite", [name], path=WORK, retries=0, outputs=[])
-    job.wait(timeout_s=60)
-    (result,) = job.results(outcomes=True)
+    job = start_map(client, "rude:be_polite", [name], path=WORK, retries=0, outputs=[])
+    job.wait(timeout=60)
+    (result,) = job.results(details=True)
     output = []
     with suppress(NotFound):  # it wrote nothing
         output = sorted((chunk.stream, chunk.data) for chunk in job.logs())
@@ -44,6 +45,6 @@ def test_a_program_is_not_affected_by_the_program_before(
 ):
     client, fresh = executor
     program.renew()
-    client.run_python("rude:be_rude", rude, path=WORK, retries=0, outputs=[]).wait(timeout_s=60)
+    start_map(client, "rude:be_rude", rude, path=WORK, retries=0, outputs=[]).wait(timeout=60)
 
     assert outcome(client, polite) == fresh[polite]

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock, Mock
 
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
-from tiflow import MasterInfo
 from tiflow.master.replica.clocks import Clocks, correction_ms
+from tiflow.types import MasterInfo
 
 NewCluster = Callable[..., Cluster]
 
@@ -17,7 +17,7 @@ def every_second(cluster: Cluster) -> Callable[[], list[str]]:
     """Create a schedule. Return a function that lists the ids of its runs, which contain their times."""
     file, client = cluster.directory / "job.toml", cluster.client()
     file.write_text('argv = ["true"]')
-    cluster.cli("schedule", "create", "t", "--cron", "* * * * * *", "--file", str(file), check=True)
+    cluster.cli("deploy", "--id", "t", "--cron", "* * * * * *", str(file), check=True)
     return lambda: [run.id for run in client.schedules.get("t").runs]
 
 
@@ -39,7 +39,7 @@ def test_a_cluster_that_formed_two_days_ahead_works_after_the_correction(new_clu
 
     clocks.set(0, "m1")
 
-    assert cluster.client().run_command(["true"]).wait(timeout_s=30).state == "succeeded"
+    assert cluster.client().command(["true"]).wait(timeout=30).state == "succeeded"
     wait_for_a_timely_run(runs)
     cluster.restart("m1")
     with cluster.client().executor() as pool:

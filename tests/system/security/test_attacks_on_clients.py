@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow.cli.main import main
 from tiflow.rpc import tiflow_pb2 as pb
@@ -43,9 +44,9 @@ def test_a_url_that_a_task_reports_is_not_opened(target: Cluster):
     Path(target.directory, "private").write_bytes(data)
     urls = [f"file://{target.directory}/{path}" for path in ("private", "store/../private")]
     locations = [[len(data), hashlib.sha256(data).hexdigest(), url] for url in urls]
-    job = target.client().run_python("evil:point_to", locations, path=target.directory)
+    job = start_map(target.client(), "evil:point_to", locations, path=target.directory)
 
-    results = list(job.results(outcomes=True))
+    results = list(job.results(details=True))
 
     assert [result.value for result in results] == [None, None]
     assert all("does not match results.store" in result.error for result in results)
@@ -59,10 +60,10 @@ def test_commands_escape_the_text_of_tasks_and_executors(
         return "".join(capsys.readouterr())
 
     client = target.client()
-    job = client.run_python("evil:fail", [ESCAPES], path=target.directory, id="x", retries=0)
-    job.wait(timeout_s=60)
+    job = start_map(client, "evil:fail", [ESCAPES], path=target.directory, id="x", retries=0)
+    job.wait(timeout=60)
     commands = [f"job {name} x" for name in ("get", "events", "tasks", "results", "wait", "explain")]
-    commands = ["executor list", "cluster status", "status", "events", "job list", *commands]
+    commands = ["executor list", "status -o wide", "status", "events", "job list", *commands]
     messages: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
     hello = pb.Hello(uid="rogue", boot_id="1", name="rogue", address="127.0.0.1:1", slots=1, version=ESCAPES)
     messages.put(pb.ExecutorMessage(hello=hello))

@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -25,18 +26,18 @@ def test_a_task_reads_the_files_of_its_project_and_no_others(tmp_path: Path, mon
 
         def readable(project: str, paths: list[Path]) -> list[bool]:
             script = "cat data >&2 && test -r {item}"
-            job = client.run_command(
+            job = client.command(
                 ["sh", "-c", script], items=[*map(str, paths)], inputs=["data"], project=project, retries=0
             )
-            return [not one.error for one in job.results(outcomes=True)]
+            return [not one.error for one in job.results(details=True)]
 
-        job = client.run_python("builtins:eval", ["open('data').read()"], inputs=["data"], project="other")
-        assert next(job.results()).value == "mine"
+        job = start_map(client, "builtins:eval", ["open('data').read()"], inputs=["data"], project="other")
+        assert next(job.results()) == "mine"
         paths = [next(public.glob("blobs/other.*/*"))]
         if all(one.stat().st_mode & 1 for one in Path(sys.base_prefix).parents):  # a build needs Python
-            assert not client.run_command(["python", "-V"], packages=[], project="other").wait(timeout_s=60).error
+            assert not client.command(["python", "-V"], packages=[], project="other").wait(timeout=60).error
             (environment,) = public.glob("envs/*")
-            assert client.run_command(["true"], packages=environment, retries=0).wait(timeout_s=60).error
+            assert client.command(["true"], packages=environment, retries=0).wait(timeout=60).error
             paths.append(environment / "pyvenv.cfg")
 
         assert all(readable("other", paths))

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import tiflow
+from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.security.certificates import Authority, create_authority
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec
@@ -87,14 +88,16 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     client.secrets.put("default/card", "4242")
     old.cli("deploy", str(checkout / "shop.py"), check=True)
     client.function("order").options(id="a").start("a", os.urandom(200_000))
-    eventually(lambda: any("signal pay" in one for one in client.get("payment-a").waiting), retry=(tiflow.NotFound,))
+    eventually(
+        lambda: any("signal pay" in one for one in client.job("payment-a").info().waiting), retry=(tiflow.NotFound,)
+    )
     items = [os.urandom(100).hex() for _ in range(400)]
-    client.run_python("builtins:len", items, id="items", selectors=["new"])
-    client.run_python("builtins:bytes", [100_000], id="ended").wait(timeout_s=60)
+    start_map(client, "builtins:len", items, id="items", selectors=["new"])
+    start_map(client, "builtins:bytes", [100_000], id="ended").wait(timeout=60)
     old.cli("cluster", "backup", str(backup), check=True)
     shutil.copytree(old.data_dir("m1") / "secret-keys", tmp_path / "keys/secret-keys")
-    client.signal("payment-a", "pay")
-    client.result("a")
+    client.job("payment-a").signal("pay")
+    client.job("a").result()
     charged = ledger.read_text().splitlines()
 
     old.kill_host("e1")
@@ -105,7 +108,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
 
     new = Cluster(masters=3, executors=0, slots=3)
     needs_key = {"job a", "job payment-a", "schedule order", "secret default/card"}
-    code, report = run(new, "cluster", "backup", "verify", backup)
+    code, report = run(new, "cluster", "backup", "--verify", backup)
     assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key)
     code, report = restore(new, "m1", backup)
     assert (code, named(report), new.data_dir("m1").exists()) == (5, needs_key, False)
@@ -113,16 +116,16 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
         assert restore(new, name, backup, "--keys", tmp_path / "keys")[1]["result"] == "ok"
     client = new_cluster(new).client()
     new.add_executor("e9", labels={"new": "yes"})
-    client.signal("payment-a", "pay")
+    client.job("payment-a").signal("pay")
 
-    assert client.wait("a", timeout_s=60).state == "succeeded"
+    assert client.job("a").wait(timeout=60).state == "succeeded"
     assert len({line.split()[1] for line in charged}) == 3
     assert ledger.read_text().splitlines() == charged
-    assert [result.value for result in client.results("items")] == [200] * 400
+    assert list(client.job("items").results()) == [200] * 400
     assert client.function("report").start().result() == "all is well"
     with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
-        list(client.results("ended"))
-    assert client.get("ended").state == "succeeded"
+        list(client.job("ended").results())
+    assert client.job("ended").info().state == "succeeded"
 
 
 def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
@@ -130,9 +133,9 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
 ):
     old = new_cluster(masters=1, executors=1, tls=True)
     client = old.client()
-    client.run_python("builtins:len", [os.urandom(700_000)], id="on-master", selectors=["new"])
+    start_map(client, "builtins:len", [os.urandom(700_000)], id="on-master", selectors=["new"])
     (on_master,) = blob_files(old, "m1")
-    client.run_python("builtins:len", [os.urandom(1_300_000)], id="on-executor", selectors=["new"])
+    start_map(client, "builtins:len", [os.urandom(1_300_000)], id="on-executor", selectors=["new"])
     old.kill("m1", signal.SIGTERM)
     (on_executor,) = (path for path in blob_files(old, "m1") if path != on_master)
     on_executor.write_bytes(bytes(on_executor.stat().st_size))
@@ -141,22 +144,31 @@ def test_a_move_keeps_the_blobs_of_masters_and_executors_or_is_refused(
     certificate = ["--ca-path", "certificates/ca.pem", "--cert-path", "certificates/m1.pem"]
     certificate += ["--key-path", "certificates/m1-key.pem"]
     whole, partial = tmp_path / "whole", tmp_path / "partial"
-    assert run(old, "raft", "backup", old.data_dir("m1"), whole, *certificate)[1]["result"] == "ok"
+    assert run(old, "cluster", "backup", "--offline", old.data_dir("m1"), whole, *certificate)[1]["result"] == "ok"
     old.kill_host("e1")
-    assert named(run(old, "raft", "backup", old.data_dir("m1"), partial, *certificate)[1]) == {"job on-executor"}
+    assert named(run(old, "cluster", "backup", "--offline", old.data_dir("m1"), partial, *certificate)[1]) == {
+        "job on-executor"
+    }
     from_disk = run(
-        old, "raft", "backup", old.data_dir("m1"), tmp_path / "disk", "--executor-dir", old.data_dir("e1")
+        old,
+        "cluster",
+        "backup",
+        "--offline",
+        old.data_dir("m1"),
+        tmp_path / "disk",
+        "--executor-dir",
+        old.data_dir("e1"),
     )
     assert from_disk[1]["result"] == "ok"
 
     new = Cluster(masters=1, executors=0)
-    for code, expected in ((1, run(new, "cluster", "backup", "verify", partial)), (5, restore(new, "m1", partial))):
+    for code, expected in ((1, run(new, "cluster", "backup", "--verify", partial)), (5, restore(new, "m1", partial))):
         assert (expected[0], named(expected[1])) == (code, {"job on-executor"})
     assert restore(new, "m1", partial, "--data-from", whole)[1]["result"] == "ok"
     client = new_cluster(new).client()
     new.add_executor("e9", labels={"new": "yes"})
     for job, size in (("on-master", 700_000), ("on-executor", 1_300_000)):
-        assert [result.value for result in client.results(job)] == [size]
+        assert list(client.job(job).results()) == [size]
 
 
 def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
@@ -169,7 +181,7 @@ def test_a_restore_is_refused_without_the_ca_that_the_masters_had(
     for directory in (own, tmp_path / "other", tmp_path / "successor"):
         create_authority(directory / "tls", days=1)
     Authority.in_directory(tmp_path / "successor/tls").succeed(Authority.in_directory(own / "tls"))
-    cluster.cli("raft", "backup", str(own), str(backup), check=True)
+    cluster.cli("cluster", "backup", "--offline", str(own), str(backup), check=True)
 
     def outcome(keys: Path) -> tuple[int, list[str]]:
         where = "--data-dir", tmp_path / f"with-{keys.name}", "--advertise-addr", "127.0.0.1:1"
@@ -190,17 +202,19 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     first = GroupSpec("first", Command(("touch", "out")), outputs=("out",))
     second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
     for policy in ("rerun", "fail"):
-        client.submit(JobSpec(policy, (first, second), on_lost_result=policy))
-    eventually(lambda: client.get("rerun").groups[0].succeeded and client.get("fail").groups[0].succeeded)
-    client.run_python("builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
+        client.start(JobSpec(policy, (first, second), on_lost_result=policy))
+    eventually(
+        lambda: client.job("rerun").info().groups[0].succeeded and client.job("fail").info().groups[0].succeeded
+    )
+    start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
         path.unlink()
 
-    eventually(lambda: "lacks data" in client.cluster_status().metadata.backup_error)
+    eventually(lambda: "lacks data" in client.admin.cluster_status().metadata.backup_error)
     seen = set(directory.glob("*.incomplete.backup"))
     eventually(lambda: seen.isdisjoint(directory.iterdir()))
     cluster.kill("m1")
     assert len([path for path in directory.glob("*.backup") if "incomplete" not in path.name]) == 1
-    code, report = run(cluster, "cluster", "backup", "verify", directory)
+    code, report = run(cluster, "cluster", "backup", "--verify", directory)
     assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun", "job fail"})
     assert named(restore(cluster, "m1", directory)[1]) == {"job lost", "job fail"}

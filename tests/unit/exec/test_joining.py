@@ -49,5 +49,5 @@ async def test_a_running_executor_that_cannot_renew_says_how_to_give_it_a_token(
     renewing.cancel()
 
     remedy = log.warning.call_args.kwargs
-    assert remedy["command"] == "tiflow executor token --name e0"
+    assert remedy["command"] == "tiflow token create e0 --role executor"
     assert remedy["save_as"] == str(tmp_path / "join-token")

@@ -107,7 +107,7 @@ def test_deletions_are_rejected_if_too_many_are_not_in_the_database(
         finished(cluster, f"j{number}")
     for number in range(2):
         cluster.apply(DeleteJob(f"j{number}"))
-    with pytest.raises(ResourceExhausted, match="tiflow cluster status"):
+    with pytest.raises(ResourceExhausted, match="tiflow status -o wide"):
         cluster.apply(DeleteJob("j2"))
     cluster.apply(PruneJobs(cluster.state.revision))
     cluster.apply(DeleteJob("j2"))

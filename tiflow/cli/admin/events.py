@@ -7,10 +7,9 @@ import click
 
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.marks import echo_parts
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import end_with_reader, is_wide, note, print_data, print_record, when
+from tiflow.cli.common.output import echo_parts, end_with_reader, is_wide, note, print_data, print_record, when
 
 if TYPE_CHECKING:
     from tiflow.views.events import ClusterEvent
@@ -31,7 +30,7 @@ _LEVELS = {
 def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
     """Show what has happened to jobs, executors, schedules and the leader.
 
-    Any master answers, also without a leader. Each keeps the last 10,000 events in memory. `tiflow job events ID`
+    Any master answers, also without a leader. Each keeps the last 10,000 events in memory. `tiflow job history ID`
     shows the whole history of a job, however old it is.
 
     If its master fails, --follow continues at another one, and no event is lost or repeated. If that is not possible,
@@ -42,7 +41,7 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
       tiflow events -f
       tiflow events -f --tail 0 --job nightly -o jsonl
     """
-    stream = connect().cluster_events(job=job, tail=tail, follow=follow)
+    stream = connect().admin.cluster_events(job=job, tail=tail, follow=follow)
     if follow:
         end_with_reader()
         for event in stream:
@@ -52,9 +51,7 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
         for event in found:
             _show(event)
         if job:
-            note(
-                f"{'' if found else 'no recent events; '}`tiflow job events {' '.join(job)}` shows the whole history"
-            )
+            note(f"these are only recent events; `tiflow job history {job[0]}` shows all of them")
         elif len(found) == tail:
             note(f"these are the last {tail} events; --tail shows more")
 

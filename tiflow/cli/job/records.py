@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import Struct
 
 
-class SubmittedJob(Struct, frozen=True):
+class StartedJob(Struct, frozen=True):
     id: str
     uid: int
 
@@ -21,6 +21,17 @@ class JobDescription(Struct, frozen=True):
     id: str
     spec: dict[str, Any]
     config: Any  #: of a long-running job; otherwise None
+
+
+class FileRecord(Struct, frozen=True):
+    """An output file of a task."""
+
+    group: str
+    index: int
+    attempt: int
+    name: str
+    size_bytes: int
+    executor: str
 
 
 class LogRecord(Struct, frozen=True):

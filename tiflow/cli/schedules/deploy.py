@@ -1,8 +1,8 @@
-"""`tiflow deploy`: puts the durable jobs of a Python file into the cluster."""
+"""`tiflow deploy`: stores the workflows of a Python file, or a job file with a schedule, in the cluster."""
 
 import sys
 import traceback
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tiflow.cli.common import job_file
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import dry_run_option
 from tiflow.cli.common.output import echo, note, print_data
-from tiflow.cli.schedules.schedule_output import next_run
-from tiflow.errors import InvalidArgument
+from tiflow.cli.schedules.schedule_output import next_run, print_schedule
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
 
 if TYPE_CHECKING:
     from tiflow.views.records import Deployment
@@ -26,33 +26,86 @@ if TYPE_CHECKING:
 @command()
 @click.argument("file", type=click.Path())
 @click.option(
-    "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the function, context or token."
+    "--id", "name", default="", metavar="NAME", help="Name of the schedule. Default: the id in FILE, or its name."
 )
+@click.option(
+    "--cron", metavar="LINE", help='Cron expression, such as "*/5 * * * *". A sixth field in front: seconds.'
+)
+@click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. Default: UTC.")
+@click.option(
+    "--overlap", metavar="RULE", help="If the previous run has not ended: skip (default), allow both, or replace it."
+)
+@click.option("--missed", metavar="RULE", help="For times without a leader: skip (default), or run-once.")
+@click.option("--paused", is_flag=True, help="Pause the schedule.")
+@job_file.project_option
+@job_file.set_options
 @dry_run_option
-def deploy(file: str, project: str, dry_run: bool) -> None:
-    """Deploy the functions of a Python file that have @tiflow.workflow.
+def deploy(file: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
+    """Deploy the workflows of a Python file, or a job file with a schedule.
 
-    This imports FILE. Each function becomes a schedule with its name and a copy of the code. With cron=... it starts
-    by itself; `tiflow job start` starts it with arguments. Jobs that have started keep their version of the code.
+    A Python file is imported, and each function with @tiflow.workflow is stored with a copy of its code. With
+    cron=... it starts by itself; `tiflow job run NAME` starts it with arguments.
+
+    A job file needs the key cron, and may have timezone, overlap and missed. The options override these keys.
+
+    Deploying again replaces the job and all of its settings. The schedule keeps its runs, and stays paused if it is.
+    Jobs that have already started do not change.
 
     \b
     Examples:
       tiflow deploy orders.py
-      tiflow deploy orders.py --dry-run
+      tiflow deploy nightly.toml --cron "30 2 * * *" --timezone Europe/Berlin --dry-run
     """
-    client, jobs = connect(), _jobs_in(file)
-    done = [client.deploy(job, project=project, dry_run=True) for job in jobs]  # one mistake stops all of them
-    if not dry_run:
-        done = [client.deploy(job, project=project) for job in jobs]
+    if not file.endswith(".py"):
+        done = [_deploy_job_file(file, project, dry_run, **of_job_file)]
+    elif any(of_job_file.values()):
+        raise click.UsageError(
+            "a Python file takes only --project and --dry-run; put options in @tiflow.workflow(...)"
+        )
+    else:
+        client, jobs = connect(), _jobs_in(file)
+        done = [client.deploy(job, project=project, dry_run=True) for job in jobs]  # one mistake stops all of them
+        if not dry_run:
+            done = [client.deploy(job, project=project) for job in jobs]
     if print_data(done):
         return
     for one in done:
-        echo("dry run: " * dry_run + _outcome(one))
+        echo(f"dry run: {_outcome(one)}" if dry_run else _outcome(one))
+        if dry_run and not one.version:
+            print_schedule(one.schedule)
     for one in [one for one in done if one.older][:1]:
         note(f"to see their versions: tiflow job list --label function={one.name} -o wide")
 
 
+def _deploy_job_file(
+    file: str, project: str, dry_run: bool, *, name: str, paused: bool, sets: tuple[str, ...], **timing: str | None
+) -> "Deployment":
+    from tiflow.spec.names import qualified
+    from tiflow.spec.options import DEPLOY, check_options
+    from tiflow.views.records import Deployment
+
+    tree = job_file.read(file, sets)
+    for key, value in timing.items():
+        in_file = tree.pop(key, None)
+        timing[key] = in_file if value is None else value
+    settings = check_options(timing, DEPLOY)
+    if not settings.get("cron"):
+        raise InvalidArgument(f'{file}: cron: is missing; add cron = "30 2 * * *" or --cron, or use `tiflow job run`')
+    spec, project = job_file.parse(tree, file, name, project)
+    name, schedules = spec.id or Path(file).stem, connect().schedules
+    with suppress(NotFound):
+        known = schedules.get(qualified(name, project), times=0)
+        if known.function:
+            raise AlreadyExists(f"{name} is deployed from {known.function}; choose another name with --id")
+        paused = paused or known.paused
+    with job_file.errors_name(file):
+        info = schedules.create(name, spec, paused=paused, replace=True, project=project, dry_run=dry_run, **settings)
+    return Deployment(info.name, "", "", {}, info)
+
+
 def _outcome(one: "Deployment") -> str:
+    if not one.version:
+        return f"{one.name}: {next_run(one.schedule)}"
     change = "new" if not one.previous else "unchanged" if one.previous == one.version else f"replaces {one.previous}"
     parts = [f"{one.name}: version {one.version} ({change})", next_run(one.schedule)]
     if count := sum(one.older.values()):

@@ -14,7 +14,7 @@ class Secrets:
     Example::
 
         client.secrets.put("payroll/db", password)
-        client.run_command(["./export.sh"], project="payroll", secrets={"DB_PASSWORD": "payroll/db"})
+        client.command(["./export.sh"], project="payroll", secrets={"DB_PASSWORD": "payroll/db"})
     """
 
     def __init__(self, masters: MasterChannel) -> None:

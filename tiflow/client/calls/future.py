@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from tiflow.client.display import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Kept
-from tiflow.client.shipping.refs import Handle, InputFuture
+from tiflow.client.shipping.refs import InputFuture, Ref
 from tiflow.errors import Canceled, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of
@@ -79,7 +79,7 @@ class CallFuture(InputFuture):
         super().__init__()
         self.queue, self.function_name = queue, function_name
 
-    def resolve(self, outcome: bytes | Handle[Any] | BaseException | None) -> None:
+    def resolve(self, outcome: bytes | Ref[Any] | BaseException | None) -> None:
         """End the future with an encoded outcome, a result that stays in the cluster, an error, or None to cancel."""
         if outcome is None:
             try:
@@ -91,11 +91,11 @@ class CallFuture(InputFuture):
             self._fail(outcome)
             return
         try:
-            value = outcome if isinstance(outcome, Handle) else self._decode(outcome)
+            value = outcome if isinstance(outcome, Ref) else self._decode(outcome)
         except BaseException as error:  # noqa: BLE001  what the call has raised, or what its pickle raises
             self._fail(error)
             return
-        if isinstance(outcome, Handle):
+        if isinstance(outcome, Ref):
             self.outcome = outcome
         self.set_result(value)
 
@@ -140,7 +140,7 @@ class CallFuture(InputFuture):
     async def _awaited(self) -> Any:
         """Canceling the coroutine also cancels the call, unless the call is known to be running."""
         try:
-            if self.done() and isinstance(self.outcome, Handle):
+            if self.done() and isinstance(self.outcome, Ref):
                 await asyncio.to_thread(self.fetch_deferred)
             return await super()._awaited()
         except asyncio.CancelledError:
@@ -168,7 +168,7 @@ class CallFuture(InputFuture):
     def fetch_deferred(self) -> None:
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
         left = self.outcome
-        if isinstance(left, Handle):
+        if isinstance(left, Ref):
             encoded = left.read_outcome()
             with self._condition:
                 if self.outcome is left:  # otherwise another thread was faster

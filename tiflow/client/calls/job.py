@@ -25,7 +25,7 @@ from tiflow.client.calls.output import ShownOutput
 from tiflow.client.calls.templates import Template
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
 from tiflow.client.shipping.blobs import Blobs
-from tiflow.client.shipping.refs import Attachments, Handle, of_outcome
+from tiflow.client.shipping.refs import Attachments, Ref, of_outcome
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import usable_slots
 from tiflow.errors import (
@@ -554,7 +554,7 @@ class CallsJob:
             self._fetched.notify_all()
         return True
 
-    def _leave(self, kept: Kept, future: CallFuture) -> Handle[Any] | None:
+    def _leave(self, kept: Kept, future: CallFuture) -> Ref[Any] | None:
         """Turn a result that other calls wait for into a blob, so that it goes from executor to executor."""
         if not future.is_input or kept.error or kept.url or kept.size_bytes <= LEFT_BYTES_MIN:
             return None

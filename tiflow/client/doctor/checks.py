@@ -131,7 +131,7 @@ def executors(facts: Facts) -> Iterator[Result]:
             remedy = "check that it runs, and that it reaches the masters"
             yield Result("executors", WARN, "has no session with the leader", remedy, EXECUTOR, one.name)
         elif trouble := one.trouble or one.unhealthy or one.stuck:
-            remedy = "see `tiflow executor get NAME` and `tiflow executor log NAME`"
+            remedy = "see `tiflow executor get NAME` and `tiflow executor get NAME --log`"
             yield Result("executors", WARN, trouble, remedy, EXECUTOR, one.name, 0)
         elif one.relay:
             remedy = "repair the network between it and the leader; it gets tasks meanwhile"
@@ -162,7 +162,7 @@ def metadata(facts: Facts) -> Iterator[Result]:
         text = f"{place} is {store.state}, {store.behind} changes behind"
         if store.note:
             text += f": {store.note}"
-        yield Result("metadata", WARN, text, "see `tiflow cluster status` and the runbooks")
+        yield Result("metadata", WARN, text, "see `tiflow status -o wide` and the runbooks")
     else:
         yield Result("metadata", OK, f"{place} is available")
     if store.backup_error:

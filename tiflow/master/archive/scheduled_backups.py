@@ -117,7 +117,7 @@ class ScheduledBackups:
                 self.error = ""
                 if path.endswith(_INCOMPLETE):
                     name = path.rpartition("/")[2]  # the directory may contain a login
-                    self.error = f"{name} lacks data; `tiflow cluster backup verify` names the jobs that need it"
+                    self.error = f"{name} lacks data; `tiflow cluster backup --verify` names the jobs that need it"
                 await asyncio.sleep(max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000))
 
     def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> tuple[int, str]:

@@ -235,7 +235,11 @@ def wrong_token() -> Unauthenticated:
 
 def _has_ended(principal: Principal, how: str) -> str:
     joins = principal.kind == EXECUTOR or principal.role == JOIN
-    remedy = "join with a new token from `tiflow executor token`" if joins else "ask an administrator for a new one"
+    remedy = (
+        "join with a new token from `tiflow token create --role executor`"
+        if joins
+        else "ask an administrator for a new one"
+    )
     if principal.role == ADMIN:
         remedy += ", or use the file admin-token in the data directory of a master, which never expires"
     return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; {remedy}"

@@ -88,7 +88,7 @@ def check_members(directory: str, identity: Identity, *, name: str, members: tup
         raise FailedPrecondition(
             f"{directory} was created for the members {', '.join(identity.members)}, but the configuration has "
             f"{', '.join(members)}; the number of masters cannot change, and a majority of them must stay as they "
-            "are. Replace one at a time, or move the cluster with `tiflow raft backup` and `restore`"
+            "are. Replace one at a time, or move the cluster with `tiflow cluster backup --offline` and `restore`"
         )
 
 

@@ -79,7 +79,9 @@ def revoke_token(draft: Draft, command: RevokeToken) -> AccessToken:
 def use_token(draft: Draft, command: UseToken) -> None:
     token = draft.access.token(command.id)
     if token is None or token.revoked_at_ms or token.used_by not in (b"", command.by):
-        raise Unauthenticated(f"token {command.id} was already used; create another with `tiflow executor token`")
+        raise Unauthenticated(
+            f"token {command.id} was already used; create another with `tiflow token create --role executor`"
+        )
     _put(draft, replace(token, used_by=command.by))
 
 

@@ -50,7 +50,7 @@ const LastRun = ({ last }) =>
 function Schedule(one) {
   const [last] = one.runs;
   const filter = one.version ? { label: `function=${one.name}` } : { schedule: one.name };
-  const start = html`<${Command} text="tiflow job start ${one.name}" />`;
+  const start = html`<${Command} text="tiflow job run ${one.name}" />`;
   const button = (verb) =>
     html`<${Action} needs="submitter" text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
   return html`<li>
@@ -74,7 +74,7 @@ function Schedule(one) {
 
 const NoSchedules = () =>
   html`<${Empty} title="There are no schedules"
-      command="tiflow schedule create nightly --file job.toml --cron '30 2 * * *'">
+      command="tiflow deploy job.toml --id nightly --cron '30 2 * * *'">
     A schedule runs a job file at fixed times.
   <//>`;
 

@@ -1,0 +1,88 @@
+"""The records that the client returns, and `Options`, for type annotations."""
+
+from tiflow.client.files import TaskFile
+from tiflow.client.job_list import JobList
+from tiflow.client.logs import LogChunk
+from tiflow.client.results import Result
+from tiflow.python.running import CurrentAttempt
+from tiflow.security.audit import AuditCheck, AuditLine
+from tiflow.security.principal import Principal
+from tiflow.security.tokens import TokenInfo
+from tiflow.spec.model import JobSpec
+from tiflow.spec.options import Options
+from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask
+from tiflow.views.diagnosis import Diagnosis, Finding
+from tiflow.views.events import ClusterEvent
+from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
+from tiflow.views.records import (
+    CheckpointInfo,
+    ClusterInfo,
+    Deployment,
+    ExecutorInfo,
+    Explanation,
+    FollowUpInfo,
+    GroupProgress,
+    HoldInfo,
+    JobChange,
+    JobEvent,
+    JobInfo,
+    MasterInfo,
+    MemberInfo,
+    MemberReply,
+    ProjectInfo,
+    RunInfo,
+    ScheduleInfo,
+    SecretInfo,
+    TaskInfo,
+    TaskStep,
+)
+from tiflow.views.steps import JobSteps, StepInfo
+
+__all__ = [
+    "Alert",
+    "Attempt",
+    "AuditCheck",
+    "AuditLine",
+    "CheckpointInfo",
+    "ClusterEvent",
+    "ClusterInfo",
+    "ClusterOverview",
+    "CurrentAttempt",
+    "Dashboard",
+    "Deployment",
+    "Diagnosis",
+    "ErrorGroup",
+    "ExecutorInfo",
+    "Explanation",
+    "Finding",
+    "FollowUpInfo",
+    "GroupProgress",
+    "HoldInfo",
+    "JobChange",
+    "JobDetails",
+    "JobErrors",
+    "JobEvent",
+    "JobHistory",
+    "JobInfo",
+    "JobList",
+    "JobSpec",
+    "JobSteps",
+    "LogChunk",
+    "MasterInfo",
+    "MemberInfo",
+    "MemberReply",
+    "Options",
+    "PlacedTask",
+    "Principal",
+    "Problem",
+    "ProjectInfo",
+    "Result",
+    "RunInfo",
+    "ScheduleInfo",
+    "SecretInfo",
+    "StepInfo",
+    "TaskFile",
+    "TaskInfo",
+    "TaskStep",
+    "TokenInfo",
+]
