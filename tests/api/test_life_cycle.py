@@ -38,7 +38,7 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
     retried = cluster.cli("job", "retry", job.id, "--wait")
 
     assert (retried.returncode, retried.stderr) == (0, "")
-    assert "is succeeded: 5 of 5 tasks succeeded" in retried.stdout
+    assert " succeeded: 5 of 5 tasks succeeded" in retried.stdout
     assert sorted((tmp_path / "ran").read_text().split()) == ["0", "1", "2", "3", "3", "4"]
     assert [result.ok for result in job.results(details=True)] == [True] * 5
     assert (

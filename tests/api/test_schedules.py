@@ -21,10 +21,10 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
 
     created = cluster.cli("deploy", "--id", "nightly", "--cron", "30 2 * * *", "--timezone", "Europe/Berlin", file)
     assert created.returncode == 0, created.stderr
-    assert created.stdout.startswith("created schedule nightly; next at ")
+    assert created.stdout.startswith("nightly: next at ")
     listed = cluster.cli("schedule", "list", check=True).stdout
     assert "30 2 * * *  Europe/Berlin  in " in listed
-    times = cluster.cli("schedule", "next", "nightly", "--count", "3", check=True).stdout.splitlines()
+    times = cluster.cli("schedule", "get", "nightly", "--next", "3").stdout.partition("next:")[2].splitlines()
     assert len(times) == 3
     assert all(" 02:30:00 CE" in time or " 03:00:00 CE" in time for time in times)
 
@@ -35,7 +35,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     shown = json.loads(cluster.cli("schedule", "get", "nightly", "--json", check=True).stdout)
     assert (shown["paused"], shown["next_at_ms"], [one["id"] for one in shown["runs"]]) == (True, None, [run])
     assert run in cluster.cli("schedule", "get", "nightly", check=True).stdout
-    assert cluster.cli("schedule", "next", "nightly", check=True).stdout == "paused\n"
+    assert " paused\n" in cluster.cli("schedule", "get", "nightly", check=True).stdout
     assert "next at " in cluster.cli("schedule", "resume", "nightly", check=True).stdout
     cluster.cli("schedule", "delete", "nightly", check=True)
     gone = cluster.cli("schedule", "get", "nightly")
@@ -113,7 +113,7 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
     schedules.delete("deploy")
     schedules.create("deploy", spec, "@yearly")
 
-    words = ["--cron", "* * * * * *", str(tmp_path / "job.toml"), "--replace"]
+    words = ["--cron", "* * * * * *", str(tmp_path / "job.toml")]
     cluster.cli("deploy", "--id", "deploy", *words, check=True)
 
     assert eventually(lambda: schedules.get("deploy").note) == f"skipped: tenant:{run.id} has not ended"

@@ -43,7 +43,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
         assert main(f"--context prod {line} -q".split()) == 0
         name = capfd.readouterr().out.strip()
         with tiflow.connect(context="prod") as client:
-            return client.job(client.schedules.trigger(name).id if "schedule" in line else name).info().project
+            return client.job(client.schedules.trigger(name).id if "deploy" in line else name).info().project
 
     monkeypatch.chdir(cluster.directory)
     for line in ("job run -d job.toml", "job run job.toml", "deploy job.toml --id {} --cron @yearly "):
@@ -51,33 +51,25 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
         assert project(line.format("q") + " --set project=default") == "default"
 
 
-def test_an_update_changes_only_what_is_given(cluster: Cluster):
-    def run(line: str) -> dict:
-        return json.loads(cluster.cli("schedule", *line.split(), "--json", check=True).stdout)
+def test_a_deployment_replaces_the_settings_and_keeps_the_runs_and_the_pause(cluster: Cluster):
+    def deploy(options: str = "") -> dict:
+        (done,) = json.loads(cluster.cli("deploy", "s.toml", "--json", *options.split(), check=True).stdout)
+        return done["schedule"]
 
-    client = cluster.client()
-    create = "create s --cron @yearly --file job.toml --project research --overlap allow --paused"
-    assert len(run(f"{create} --dry-run")["times_ms"]) == 5
-    run(create)
+    client, file = cluster.client(), cluster.directory / "s.toml"
+    file.write_text('argv = ["true"]\nproject = "research"\ncron = "@yearly"\noverlap = "allow"')
+    assert len(deploy("--dry-run")["times_ms"]) == 5
+    assert deploy("--paused")["overlap"] == "allow"
     first = client.schedules.trigger("research:s")
     first.wait(timeout=60)
 
-    assert run("update research:s --overlap skip --dry-run")["overlap"] == "skip"
-    changed = run("update research:s --timezone Asia/Tokyo")
-    assert [changed[key] for key in ("cron", "timezone", "overlap", "paused")] == [
-        "0 0 1 1 *",
-        "Asia/Tokyo",
-        "allow",
-        True,
-    ]
-    (cluster.directory / "new.toml").write_text('argv = ["false"]\nretries = 0\n')
-    run("update research:s --file new.toml")
+    file.write_text('argv = ["false"]\nproject = "research"\ncron = "@yearly"\ntimezone = "Europe/Berlin"')
+    changed = deploy("--timezone Asia/Tokyo")
+    assert [changed[key] for key in ("timezone", "overlap", "paused")] == ["Asia/Tokyo", "skip", True]
     second = client.schedules.trigger("research:s")
     assert second.wait(timeout=60).project == "research"
-    assert [(one["id"], one["state"]) for one in run("runs research:s")] == [
-        (second.id, "failed"),
-        (first.id, "succeeded"),
-    ]
+    runs = json.loads(cluster.cli("schedule", "get", "research:s", "--json").stdout)["runs"]
+    assert [(one["id"], one["state"]) for one in runs] == [(second.id, "failed"), (first.id, "succeeded")]
 
     done = cluster.cli("schedule", "delete", "missing", "research:s")
     assert (done.returncode, done.stdout) == (3, "deleted schedule research:s\n")

@@ -51,9 +51,8 @@ def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[
         list(client.job("j").logs())
 
 
-def test_top_and_the_list_show_the_same_progress(cluster: Cluster):
-    for command in ("top", "job list"):
-        assert cluster.cli(*command.split()).stdout.count(" 50% ") == 3, command
+def test_the_list_shows_the_progress(cluster: Cluster):
+    assert cluster.cli("job", "list").stdout.count(" 50% ") == 3
 
 
 @pytest.mark.parametrize("args", ["status", "--help", "job list --watch"])
@@ -71,11 +70,11 @@ def test_several_ids_and_the_options_of_other_tools(cluster: Cluster):
         assert done.returncode == code, done.stderr
         return done.stdout + done.stderr * bool(code)
 
-    assert [one["name"] for one in json.loads(run("job get a b -o=json"))] == ["a", "b"]
-    assert run("job history a nope b", 3).count("submitted") == 2
+    assert [one["id"] for one in json.loads(run("job get a b -o=json"))] == ["a", "b"]
+    assert run("job get a nope b", 3).count("submitted") == 2
     assert {one["name"] for one in json.loads(run("events --job a --job b --output json"))} == {"a", "b"}
     assert run("-w job logs a --task 1 --previous") == "early\n"
     assert run("job tasks a -o wide --utc").count("Z ") >= 3
-    assert "--watch: this command does not have it" in run("-w job cancel a", 2)
+    assert "--watch is not supported by this command" in run("-w job cancel a", 2)
     assert "did you mean cancel" in run("job kill a", 2)
     assert "not found" in run("ui nope --no-browser", 3)

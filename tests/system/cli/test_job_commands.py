@@ -1,12 +1,17 @@
 """The commands about one job. They run in this process, which saves their start."""
 
 import json
+import os
+import pty
 import shlex
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
 
+import click
 import pytest
 
 from tests.support.cluster import Cluster, eventually
@@ -51,12 +56,12 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
     (executor,) = cluster.executors
     assert job("run job.toml --id j -q", 1)[0] == "j\n"
 
-    assert f"first failed: main/1 (bad1) on {executor}, attempt 2" in job("get j nope", 3)[0]
+    assert "example: main/1" in job("get j nope", 3)[0]
     spec = job("get j --spec")[0] + job("get j --spec --json")[0]
     assert (spec.count("PASSWORD"), spec.count("hunter2")) == (2, 0)
     assert job(f"tasks j --state failed,canceled --executor {executor} -q")[0] == "main/1\nmain/3\n"
     assert "executor other not found" in job("tasks j --executor other", 3)[1]
-    assert job("attempts j --task 3")[0].count("3  exit code 3: no bad2") == 2
+    assert job("history j --task 3")[0].count("3  exit code 3: no bad2") == 2
     assert job("results j -o table", 1)[0].splitlines()[2].split()[:3] == ["main", "1", "bad1"]
     assert len(list(map(json.loads, job("results j", 1)[0].splitlines()))) == 4
 
@@ -67,26 +72,63 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
     written = datetime.fromisoformat(job("logs j --task 0 --timestamps")[0].split()[0])
     assert attempt.placed_at_ms - 2_000 < written.timestamp() * 1_000 < attempt.ended_at_ms + 2_000
 
-    assert job("timeline j --no-headers")[0].split()[:3] == [executor, "6", "4"]
-    job("timeline j --chrome trace.json")
+    assert sorted(line.split()[2] for line in job("history j --chart --no-headers")[0].splitlines()) == [
+        *["failed"] * 4,
+        *["succeeded"] * 2,
+    ]
+    job("history j --chrome trace.json")
     events = [one for one in json.loads(Path("trace.json").read_text())["traceEvents"] if one["ph"] == "X"]
     assert len(events) == 6
     for one, later in pairwise(sorted(events, key=lambda one: (one["tid"], one["ts"]))):
         assert one["tid"] != later["tid"] or one["ts"] + one["dur"] <= later["ts"]
 
-    assert job("clone j --id copy")[0] == "copy\n"
+    assert job("run -d --from j --id copy")[0] == "copy\n"
     followed = job("logs copy --all -f --stdout")[0].splitlines()
     assert {"[main/0] good 1", "[main/1] bad1 2", "[main/3] bad2 2"} <= set(followed)
     assert followed.count("[main/0] first") == 1
 
 
+def test_a_command_prints_the_output_of_all_its_attempts(job: Job):
+    assert job("run -- echo -n --json")[0] == "--json"
+    assert job("run --set retries=1 --set backoff=1ms -- sh -c 'echo try; exit 3'", 1)[0] == "try\ntry\n"
+    assert sorted(job("run --set count=2 -- echo {index}")[0].splitlines()) == ["[main/0] 0", "[main/1] 1"]
+
+
+@pytest.mark.tier(2)
+def test_a_terminal_gets_fitted_tables_without_markup(job: Job, cluster: Cluster):
+    job("run -d --id marked --set retries=0 -- sh -c 'printf \"[bold]\\033[2J%0200d\" 0 >&2; exit 1'")
+    job("wait marked -q", 1)
+
+    def shown(line: str, until: bytes) -> str:
+        ours, theirs = pty.openpty()
+        env = os.environ | cluster.client_environment() | {"COLUMNS": "100", "TERM": "xterm"}
+        with subprocess.Popen([sys.executable, "-m", "tiflow", *line.split()], stdout=theirs, env=env) as process:
+            os.close(theirs)
+            try:
+                data = b""
+                while until not in data:
+                    data += os.read(ours, 1 << 16)
+            finally:
+                process.kill()
+                os.close(ours)
+        assert b"\x1b[2J" not in data
+        return click.unstyle(data.decode(errors="replace"))
+
+    table = shown("job tasks marked", "…".encode())
+    assert "exit code 1: [bold]" in table
+    assert max(map(len, table.splitlines())) <= 100
+    job("run -d --id stuck --set gpu=1 -- true")
+    assert "Masters" in shown("status --watch", b"WAITS FOR")
+    job("cancel stuck")
+
+
 def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     reason = "needs gpu=1: 0 of 1 executors have it"
-    assert reason in job("run job.toml --id gpu --set resources.gpu=1 --dry-run")[0]
-    assert job("submit job.toml --project nope --dry-run -q", 3)[0] == ""
+    assert reason in job("run job.toml --id gpu --set gpu=1 --dry-run")[0]
+    assert job("run -d job.toml --project nope --dry-run -q", 3)[0] == ""
     assert "write -o json" in job("run job.toml --id gpu --output json", 2)[1]
-    assert job("run job.toml --id gpu --set resources.gpu=1 --detach") == ("gpu\n", "")
-    job("submit job.toml --id gpu --dry-run", 4)
+    assert job("run job.toml --id gpu --set gpu=1 --detach") == ("gpu\n", "")
+    job("run -d job.toml --id gpu --dry-run", 4)
     assert "main/0 to main/3; choose one with --task" in job("logs gpu", 2)[1]
 
     said: list[str] = []
@@ -101,9 +143,9 @@ def test_a_job_master_answers_and_its_checkpoints_are_listed(job: Job, cluster: 
     fake = client.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}}, id="fake")
     eventually(lambda: list(job_module.checkpoints(client.job("fake")).list()))
 
-    assert "worker-0" in job("ask fake workers")[0]
-    assert "status 404" in job("ask fake /nothing?a=b", 1)[1]
-    assert job("checkpoints fake --prefix key -q")[0] == "key-0\n"
+    assert "worker-0" in job("signal fake workers")[0]
+    assert "status 404" in job("signal fake /nothing?a=b", 1)[1]
+    assert "\nkey-0 " in job("get fake")[0]
     fake.cancel()
     fake.wait()
-    assert "is not running" in job("ask fake workers", 5)[1]
+    assert "is not running" in job("signal fake workers", 5)[1]

@@ -74,17 +74,17 @@ def test_a_dash_is_stdout_or_refused(run: Run):
 
 
 def test_tasks_that_were_never_placed_are_not_read(run: Run, cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    client, (executor,), tasks = cluster.client(), cluster.executors, tiflow.Client.tasks
+    client, (executor,), tasks = cluster.client(), cluster.executors, tiflow.Job.tasks
     run("job run -d job.toml --id big --set count=10000000")
     eventually(lambda: list(client.job("big").logs()), retry=(tiflow.NotFound,))
     client.job("big").cancel()
     client.job("big").wait()
 
-    def first_tasks(self: tiflow.Client, id: str, start: int = 0, **options):
+    def first_tasks(self: tiflow.Job, start: int = 0, **options):
         assert start < 3_000
-        return tasks(self, id, start=start, **options)
+        return tasks(self, start=start, **options)
 
-    monkeypatch.setattr(tiflow.Client, "tasks", first_tasks)
+    monkeypatch.setattr(tiflow.Job, "tasks", first_tasks)
     assert run(f"job tasks big --executor {executor} --limit 1000 -q")[0].startswith(b"main/0\n")
     assert b"[main/0] hi\n" in run("job logs big --all")[0]
     assert b"the first 1000 results" in run("job results big -o table", 1)[1]
@@ -117,9 +117,9 @@ def test_waiting_outlasts_an_outage(run: Run, cluster: Cluster, monkeypatch: pyt
     if id != "run":
         run(f"job run -d job.toml --id {id}")
     monkeypatch.setattr(connection, "echo", lambda text, err: warnings.append(text))
-    for owner, name in ((tiflow.Client, "_watch"), (LogPrinter, "follow_tasks")):
+    for owner, name in ((tiflow.Job, "wait"), (tiflow.Job, "results"), (LogPrinter, "follow_tasks")):
         real = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *given, real=real: (waits.append(1), real(*given))[1])
+        monkeypatch.setattr(owner, name, lambda *given, real=real, **more: (waits.append(1), real(*given, **more))[1])
     with ThreadPoolExecutor() as pool:
         done = pool.submit(run, line.format(id), int(id != "logs"), refused_s=0.1)
         eventually(lambda: waits or done.done())

@@ -124,7 +124,7 @@ def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
     eventually(lambda: tasks_per_executor(cluster, "fitting") == {"e1": 2, "e2": 2})
     assert start_map(client, "marks:echo", [1, 2], path=WORK).wait(timeout=20).succeeded == 2, "slots are free"
 
-    reasons = json.loads(cluster.cli("job", "get", "hungry", "--json", check=True).stdout)
+    reasons = json.loads(cluster.cli("job", "get", "hungry", "--json", check=True).stdout)["explanations"]
     assert reasons[0]["summary"] == "main: 8 of 8 tasks wait: needs gpu=3: 0 of 2 executors have it"
     assert client.job("fitting").info().waiting == ("main: 5 of 9 tasks wait: 2 of 2 have no gpu=1 free",)
     capacity = listed(cluster, "e1")["capacity"]

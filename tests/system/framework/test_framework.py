@@ -262,7 +262,8 @@ def test_masters_serve_the_routes_and_metrics_of_a_job(shared: Cluster):
 def test_a_job_of_an_unknown_type_waits_and_the_reason_is_shown(shared: Cluster):
     job = shared.client().start({"type": "nonsense", "config": {}}, id="n")
 
-    text = eventually(lambda: shared.cli("job", "get", job.id).stdout)
+    eventually(lambda: job.info().waiting)
+    text = shared.cli("job", "get", job.id).stdout
 
     assert "job-type.nonsense" in text
     assert "0 of 1" in text

@@ -34,7 +34,7 @@ def test_a_job_file_is_run_and_its_members_are_shown(cluster: Cluster, tmp_path:
 
     done = cluster.cli("job", "run", str(file), "--id", "fake", check=True)
 
-    assert "job fake is succeeded after" in done.stderr
+    assert "job fake succeeded after" in done.stderr
     assert "'tick': 10" in done.stdout, "the return value of the job master"
     info = json.loads(cluster.cli("job", "get", "fake", "--json", check=True).stdout)
     assert (info["type"], [one["name"] for one in info["members"]]) == ("fake", ["master", "worker-0", "worker-1"])

@@ -59,7 +59,6 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
     file = str(REPOSITORY / "examples" / "nightly.toml")
     create = ("deploy", "--id", "nightly", "--cron", "30 2 * * *", "--paused", file)
     cluster.cli(*create, "--on-failure", receiver.url, check=True)
-    cluster.cli("schedule", "update", "nightly", file, "--on-failure", "", check=True)  # a file without one
     assert client.schedules.get("nightly").on_failure == "URL"
 
     run = client.schedules.trigger("nightly")

@@ -106,8 +106,8 @@ def test_executors_are_shown_selected_and_drained(new_cluster):
     def run(*args: str) -> str:
         return cluster.cli("executor", *args, check=True).stdout
 
-    assert run("tasks", name).splitlines()[1].split()[:3] == ["long", "main/0", "1"]
-    assert "executor_started" in run("log", name)
+    assert run("get", name).splitlines()[-1].split()[:3] == ["long", "main/0", "1"]
+    assert "executor_started" in run("get", name, "--log")
     got = cluster.cli("executor", "get", name, "e9", other, "--json")
     assert (got.returncode, [one["running"] for one in json.loads(got.stdout)]) == (3, [1, 0])
 
@@ -119,6 +119,6 @@ def test_executors_are_shown_selected_and_drained(new_cluster):
     assert run("list", "--state", "drained,gone", "-l", "zone=eu", "-q") == f"{other}\n"
     drained = json.loads(run("drain", name, other, "--deadline", "0s", "--wait", "--json"))
     assert [one["state"] for one in drained] == ["drained", "drained"]
-    assert run("undrain", "-l", "zone=eu", "-q") == "e1\ne2\n"
+    assert run("drain", "--undo", "-l", "zone=eu", "-q") == "e1\ne2\n"
     assert len(client.admin.executors(state="alive")) == 2
     job.cancel()

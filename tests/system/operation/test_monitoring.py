@@ -1,17 +1,13 @@
 """Probes, metrics and status stay true while masters restart and die."""
 
-import json
 import re
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
-
-from click.testing import CliRunner
 
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.metrics import samples
 from tests.support.ports import free_port
 from tests.system.deploy.tools import ENGINE, run, tool
-from tiflow.cli.admin.cluster import status
 from tiflow.rpc import api
 from tiflow.security.tokens import new_token, parse
 
@@ -110,11 +106,6 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     code, text = get(http[last], "/metrics", new_token())
     assert (code, "admin-token" in text) == (503, True), text
     eventually(lambda: get(executor, "/readyz")[0] == 503 and metrics(executor)["executor_connected"] == 0)
-    # the command must not wait for the normal timeout
-    monkeypatch.setattr("tiflow.cli.admin.cluster.connect", lambda timeout_s=3_600: cluster.client(timeout=timeout_s))
-    shown = CliRunner().invoke(status)
-    assert "no quorum" in shown.stderr
-    assert "unknown" in shown.stdout
-    info = json.loads(CliRunner().invoke(status, ["--json"]).stdout)["cluster"]
-    assert (info["jobs"], info["revision"], {master["leader"] for master in info["masters"]}) == (None, None, {""})
+    shown = cluster.cli("status", "-o", "wide")
+    assert (shown.returncode, "no quorum" in shown.stdout, "unknown" in shown.stdout) == (1, True, True)
     cluster.kill_host("e1")

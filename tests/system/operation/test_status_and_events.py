@@ -65,7 +65,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
     assert "tiflow job get a --stale" in output
     for command, text in {
         "job list": "a failed",
-        "job get a": "first failed: main/0",
+        "job get a": "example: main/0",
         "job get a b": "exit code 3: no file",
         "job tasks a -o wide": "exit code 3: no file",
         "job history a --task 0": "exit code 3: no file",
@@ -73,7 +73,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
         "job history a --chart": "e1",
         "executor list": "alive,health-unknown",
         "executor get e1 --json": '"connected":null',
-        "executor get e1": "has no tasks",
+        "executor get e1": "tasks: 0 on",
         "schedule list": "NAME",
         "project list": "default",
     }.items():

@@ -62,7 +62,7 @@ def test_commands_escape_the_text_of_tasks_and_executors(
     client = target.client()
     job = start_map(client, "evil:fail", [ESCAPES], path=target.directory, id="x", retries=0)
     job.wait(timeout=60)
-    commands = [f"job {name} x" for name in ("get", "events", "tasks", "results", "wait", "explain")]
+    commands = [f"job {name} x" for name in ("get", "history", "history --chart", "tasks", "results", "wait")]
     commands = ["executor list", "status -o wide", "status", "events", "job list", *commands]
     messages: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
     hello = pb.Hello(uid="rogue", boot_id="1", name="rogue", address="127.0.0.1:1", slots=1, version=ESCAPES)

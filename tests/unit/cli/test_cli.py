@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -12,10 +13,13 @@ from click.testing import CliRunner
 
 from tiflow import __version__
 from tiflow.base.terminal import size
+from tiflow.cli.common.options import Options
 from tiflow.cli.common.output import span
 from tiflow.cli.common.tasks import Task
+from tiflow.cli.job import log_printer
 from tiflow.cli.main import COMMANDS, cli, main
 from tiflow.client.display.progress import counts
+from tiflow.client.logs import LogChunk
 from tiflow.errors import NotFound
 from tiflow.views.health import diagnose
 from tiflow.views.records import GroupProgress, JobInfo, MasterInfo
@@ -52,11 +56,11 @@ def test_every_command_has_help(command: tuple[str, ...]):
 
     assert result.exit_code == 0
     assert f"Usage: cli {' '.join(command)}" in result.output
-    needs_example = command not in [("job",), ("raft",), ("version",)]
+    needs_example = command != ("raft",)
     assert not needs_example or "tiflow " in result.output.split("Options:")[0]
 
 
-@pytest.mark.parametrize("command", ["logs", "story", "retry", "files"])
+@pytest.mark.parametrize("command", ["logs", "history", "retry", "files"])
 def test_a_task_is_given_as_tiflow_prints_it(run: Run, command: str):
     code, _, error = run("job", command, "nightly", "--task", "main/x")
     assert code == 2
@@ -108,7 +112,7 @@ def test_a_group_without_a_command_shows_its_help(run: Run, args: tuple[str, ...
 
     assert (code, err) == (2, "")
     assert out.startswith(" ".join(["Usage: tiflow", *args]))
-    assert "\nCommands:\n" in out
+    assert "\n  status  " in out or "\nInspect:\n  list  " in out
 
 
 @pytest.mark.parametrize(
@@ -127,7 +131,7 @@ def test_a_group_without_a_command_shows_its_help(run: Run, args: tuple[str, ...
         ("job results x --output /no/such/file", 2, "--output = /no/such/file: cannot be written"),
         ("dev --masters 2", 2, "--masters = 2: must be 1, 3, 5 or 7"),
         ("dev --data-dir /dev/null/x", 5, "--data-dir = /dev/null/x: cannot be written"),
-        ("job list --master-addrs nowhere", 2, 'master_addrs = "nowhere": has no port'),
+        ("job list --master-addrs nowhere", 2, '"nowhere": has no port'),
     ],
 )
 def test_a_mistake_is_one_line_and_an_exit_code(run: Run, args: str, code: int, message: str):
@@ -164,7 +168,7 @@ def test_errors_of_the_cluster_have_their_exit_codes(run: Run, monkeypatch: pyte
     def get(self: object, id: str) -> None:
         raise NotFound(f"there is no job {id}")
 
-    monkeypatch.setattr("tiflow.client.client.Client.get", get)
+    monkeypatch.setattr("tiflow.client.client.Client.job", get)
 
     assert run("job", "get", "j7") == (3, "", "tiflow: error: there is no job j7\n")
 
@@ -173,7 +177,7 @@ def test_a_bug_is_reported_in_one_line(run: Run, monkeypatch: pytest.MonkeyPatch
     def get(self: object, id: str) -> None:
         raise KeyError("oops")
 
-    monkeypatch.setattr("tiflow.client.client.Client.get", get)
+    monkeypatch.setattr("tiflow.client.client.Client.job", get)
     code, _, err = run("job", "get", "j7")
 
     assert code == 70
@@ -184,7 +188,7 @@ def test_an_interrupt_is_quiet(run: Run, monkeypatch: pytest.MonkeyPatch):
     def get(self: object, id: str) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("tiflow.client.client.Client.get", get)
+    monkeypatch.setattr("tiflow.client.client.Client.job", get)
 
     assert run("job", "get", "j7") == (130, "", "\n")
 
@@ -198,9 +202,49 @@ def test_shows_the_timings(run: Run):
 
 
 def test_shows_the_version_and_completes(run: Run):
-    assert json.loads(run("version", "--json")[1])["tiflow"] == __version__
-    assert run("version")[1].startswith(f"tiflow {__version__} (Python 3.")
-    assert "_TIFLOW_COMPLETE=zsh_complete" in run("completion", "zsh")[1]
+    assert run("--version")[1] == f"{__version__}\n"
+    assert "_TIFLOW_COMPLETE=zsh_complete" in run("--completion", "zsh")[1]
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("top", "did you mean `tiflow status --watch`?"),
+        ("job submit a.toml", "did you mean `tiflow job run --detach`?"),
+        ("job hstory a", "did you mean history?"),
+        ("job run", "give a job file, a deployed function, -- COMMAND, or --from ID"),
+        ("job run a.py", "tiflow job run -- python a.py"),
+        ("job run a.toml -- x", "takes no arguments"),
+        ("job run --from a -- true", "--from can only be combined with a job file"),
+        ("job run --from a --set retries=1", "need a job file or a command"),
+        ("job run order --set retries=1", "remove --set"),
+        ("job run --set argv=1 -- true", "conflicts with the command"),
+        ("job run --set cron=@daily -- true", "cron"),
+        ("job run --set keep-warm=1m -- true", "keep-warm"),
+        ("job wait a --timeout soon", "--timeout"),
+        ("deploy a.py --cron @daily", "put options in @tiflow.workflow"),
+        ("cluster backup b --keys .", "--keys needs --verify"),
+    ],
+)
+def test_a_wrong_command_line_names_the_right_one(run: Run, line: str, message: str):
+    code, _, error = run(*line.split())
+
+    assert code == 2
+    assert message in error
+
+
+@pytest.mark.parametrize("timestamps", [False, True])
+def test_logs_as_json_keep_characters_that_span_chunks(timestamps: bool, capfd, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(log_printer, "LINE_BYTES_MAX", 4)
+    text = "aé€\N{GRINNING FACE}" * 3
+    job = Mock()
+    job.logs.return_value = [LogChunk(name, bytes([byte]), 1) for byte in text.encode() for name in ("out", "err")]
+
+    with click.Context(cli, obj=Options(format="json")):
+        log_printer.LogPrinter(job, timestamps=timestamps).print_task(Task("main", 0), 0, follow=False)
+
+    records = map(json.loads, capfd.readouterr().out.splitlines())
+    assert "".join(one["data"] for one in records if one["stream"] == "out") == text
 
 
 def master(role: str, term: int = 1) -> MasterInfo:

@@ -120,7 +120,7 @@ def test_commands_change_the_file_and_never_show_a_token(
         "set-context prod --project=",
         "use-context new",
         "delete-context test",
-        *(f"{command} -o {format}" for command in ("list", "view") for format in ("wide", "json")),
+        *(f"list -o {format}" for format in ("wide", "json")),
     ):
         assert main(["config", *line.split()]) == 0
 
@@ -130,7 +130,7 @@ def test_commands_change_the_file_and_never_show_a_token(
     assert (config_path().stat().st_mode & 0o777, "# be careful" in config_path().read_text()) == (0o600, True)
     assert not any(token[-20:] in shown.out + shown.err for token in TOKENS.values())
     assert main(["config", "delete-context", "new"]) == 0
-    assert (main(["config", "current-context"]), sent(Client())) == (3, (DEFAULT, ""))
+    assert sent(Client()) == (DEFAULT, "")
 
 
 def test_concurrent_writers_lose_nothing():
@@ -160,7 +160,7 @@ def test_a_broken_file_stops_only_commands_that_need_it(
 
     assert main(["whoami"]) == 2
     assert f"{config_path()}: {message}" in capsys.readouterr().err
-    assert (main(["version"]), main(["whoami", "--master-addrs", OTHER])) == (0, 7)
+    assert (main(["token", "create", "--offline"]), main(["whoami", "--master-addrs", OTHER])) == (0, 7)
 
 
 def test_errors_name_the_context_and_a_public_file_gets_a_warning(

@@ -8,12 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.plugins import write_plugin
-from tiflow import __version__
 from tiflow.cli.main import main
 
 ENTRY_POINTS = """[tiflow.commands]
 greet = sample_commands.good:greet
-version = sample_commands.good:greet
+token = sample_commands.good:greet
 crash = sample_commands.bad:crash
 number = sample_commands.good:NUMBER
 """
@@ -55,8 +54,8 @@ def test_the_help_lists_plugins_without_importing_them(capsys: pytest.CaptureFix
 
 
 def test_a_plugin_cannot_replace_a_command(capsys: pytest.CaptureFixture[str]):
-    assert main(["version"]) == 0
-    assert __version__ in capsys.readouterr().out
+    assert main(["token", "create", "--offline"]) == 0
+    assert "tf_" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("name", "cause"), [("crash", "ZeroDivisionError"), ("number", "it is not a click command")])
@@ -72,7 +71,7 @@ def test_a_built_in_command_does_not_search_for_plugins():
     code = """
 import sys
 from tiflow.cli.main import main
-assert main(['version']) == 0 and 'importlib.metadata' not in sys.modules
+assert main(['job', '--help']) == 0 and 'importlib.metadata' not in sys.modules
 """
 
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -124,7 +124,7 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
 
     def change(job: "Job[Any]") -> "JobInfo":
         info = job.retry(group=group, tasks=[task.index for task in tasks])
-        retried.append(job)
+        retried.append(connect().job(info.id, uid=info.uid))
         return info
 
     if not waits:

@@ -3,7 +3,7 @@
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, islice
 from typing import IO, TYPE_CHECKING, Any
 
@@ -64,9 +64,11 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
       tiflow job results nightly --output results.jsonl
       tiflow job results nightly -o table
     """
-    job = connect().job(job_id)
-    outlast_outages()
-    with open_results(output or "-") as file, explaining(job):
+    with ExitStack() as stack:
+        file = stack.enter_context(open_results(output or "-"))
+        job = connect().job(job_id)
+        outlast_outages()
+        stack.enter_context(explaining(job))
         assert file is not None
         found = job.results(ordered=not unordered, details=True, pickles=False, rerun_lost=rerun_lost)
         if file is not sys.stdout.buffer or (format := _format()) in ("json", "jsonl"):

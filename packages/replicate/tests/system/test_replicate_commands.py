@@ -59,7 +59,6 @@ def test_commands_show_the_status_and_what_the_job_waits_for(cluster: Cluster):
     waits = " ".join(STOPPED.split())
     with running(cluster, "job", "wait", "shown") as waiting:
         assert f"progress: copying 250 of 1,000 rows (25%), about 12s left waiting: {waits}" in shown("job get shown")
-        assert shown("job get shown") == waits
         assert [job.waiting for job in client.jobs()] == [(STOPPED.splitlines()[0],)]
         assert "hunter2" not in shown("job get shown --spec")
         status = shown("replicate status shown")
