@@ -109,11 +109,11 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
         (["cancel", "red:new-red", "--dry-run"], 0, "would cancel job red:new-red"),
         (["delete", "red:new-red", "--dry-run", "-q"], 5, "would not delete job red:new-red"),
         (["cancel", "--all", "--project", "rde", "--yes"], 3, "--project rde: not found"),
-        (["wait", "red:new-red", "--timeout", "nan"], 2, "nan is not a number of seconds"),
+        (["wait", "red:new-red", "--timeout", "nan"], 2, "is not a duration"),
         (["tasks", "red:new-red", "--start", "9" * 30], 2, "a number is too large"),
         (["cancel", "--all", "--project", "red", "--yes", "--dry-run"], 0, "would cancel 1 job with 1 task"),
         (["delete", "--all", "--yes", "--label", "archive=down"], 7, "archived jobs are missing"),
-        (["wait", "red:new-red", "red:old-red", "--timeout", "0"], 8, "job red:old-red is canceled"),
+        (["wait", "red:new-red", "red:old-red", "--timeout", "0"], 8, "job red:old-red was canceled"),
     ],
 )
 def test_commands_that_change_nothing(cluster: Cluster, args: list[str], code: int, message: str):
