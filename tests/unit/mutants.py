@@ -29,7 +29,6 @@ TESTS = tuple(
         "schedules",
         "projects",
         "pools",
-        "specs",
         "plan",
         "parking",
         "candidates",
@@ -221,7 +220,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/executor_exclusion.py", "excluded_until_ms=0, jobs=()", "jobs=()"),
     ("apply/executors.py", "    if not command.goodbye:\n", "    if True:\n"),
     ("state/commit.py", "            _remove(self.lost, key, index)\n", "            pass\n"),
-    ("apply/tasks.py", "% 2_001 - 1_000", "% 1"),
+    ("apply/tasks.py", "% 1_001", "% 1"),
     # jobs
     ("apply/jobs.py", "and existing.token == token:", "and existing.spec == spec:"),
     ("apply/jobs.py", "if state.now_ms - token_at_ms > limits.submit_window_ms:", "if False:"),

@@ -20,6 +20,7 @@ from tiflow.python.specs import group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file, sources
+from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
@@ -121,6 +122,15 @@ def start_spec(
         return _clone(client, from_job, options, dry_run=dry_run)
     spec = with_options(_spec_of(given), options)
     spec = sources.with_items(in_project(spec, options.get("project") or "", client.project))
+    try:
+        return _start_or_check(client, spec, from_job, dry_run=dry_run)
+    except InvalidField as error:
+        if isinstance(given, str | os.PathLike):
+            raise error.in_file(os.fspath(given)) from None
+        raise
+
+
+def _start_or_check(client: Connection, spec: JobSpec, from_job: str, *, dry_run: bool) -> Job[Any] | JobInfo:
     upload = client._new_upload(spec.project, dry_run=dry_run)
     if not dry_run:
         return ship_and_submit(client, spec, upload, from_job)

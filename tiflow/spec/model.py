@@ -18,6 +18,7 @@ TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 1_000_000
+QUOTA_MAX = 1_000_000_000  #: of the slots, tasks or jobs of a project
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
 DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs

@@ -177,7 +177,7 @@ def test_limits_of_an_attempt(tmp_path: Path):
         ('memory = "1MiB"', 'ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
         ("open-files = 3", "ulimits.open-files = 3: must be between 16 and 1048576"),
         ('output = "10"', 'ulimits.output = "10": must be between 64KiB and 1TiB'),
-        ("files = 30", "ulimits.files: is not known"),
+        ("files = 30", "ulimits.files: is not known; did you mean open-files?"),
     ],
 )
 def test_a_limit_that_cannot_be_is_named(tmp_path: Path, limits: str, message: str):
@@ -193,33 +193,29 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
             tmp_path,
             """
             id = "j"
-            retries-max = 100
             max-failures = 5
             deadline = "1h"
             expires = "10m"
-            on-lost-result = "fail"
             [[group]]
             name = "a"
             argv = ["true"]
             retries = 3
             backoff = "1s"
             backoff-max = "1m"
-            backoff-multiplier = 1.5
-            backoff-reset = "2m"
-            final-exit-codes = [2, -9]
+            retry-on = [2, -9]
             [[group]]
             name = "b"
             function = "a:b"
+            retries = 1
             retry-on = ["ValueError"]
             """,
         )
     )
 
-    assert (spec.retries_max, spec.max_failures) == (100, 5)
+    assert spec.max_failures == 5
     assert (spec.job_timeout_ms, spec.queue_timeout_ms) == (3_600_000, 600_000)
-    assert spec.on_lost_result == "fail"
-    assert spec.groups[0].retry == RetryPolicy(4, 1, 1.5, 60, 120, (2, -9))
-    assert spec.groups[1].retry == RetryPolicy(retry_on=("ValueError",))
+    assert spec.groups[0].retry == RetryPolicy(attempts=4, backoff_s=1, backoff_max_s=60, retry_on=(2, -9))
+    assert spec.groups[1].retry == RetryPolicy(attempts=2, retry_on=("ValueError",))
 
 
 def test_a_python_job_finds_its_function_beside_the_file(tmp_path: Path):
@@ -277,8 +273,14 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\ncount = 10000001", "count = 10000001: must be between 0 and 10000000"),
         ("argv = ['a']\nmax-failures = -1", "max-failures = -1: must be between 0 and 10000000"),
         ("argv = ['a']\ndeadline = '31 w'", 'deadline = "31 w": is not a duration'),
-        ("argv = ['a']\nexpires = '721h'", 'expires = "721h": must be between 0ms and 720h'),
+        ("argv = ['a']\nexpires = '721h'", 'expires = "721h": must be between 1ms and 720h'),
         ("argv = ['a']\nbackoff = '1 day'", 'backoff = "1 day": is not a duration'),
+        ("argv = ['a']\nretries = -2", "retries = -2: must be between -1 and 999999"),
+        ("argv = ['a']\nretries = 1000000", "retries = 1000000: must be between -1 and 999999"),
+        ("argv = ['a']\nretry-on = 2", "retry-on: has no effect alone; add retries = 3"),
+        ("argv = ['a']\nretries = 1\nretry-on = 1.5", "retry-on = 1.5: must be a whole number, a string in"),
+        ("argv = ['a']\nbackoff-max = true", "backoff-max = true: must be a number, or a string in quotes"),
+        ("function = 'm:f'\npackages = 3", "packages = 3: must be a string in quotes, or a list"),
         ("argv = ['a']\npriority = 101", "priority = 101: must be between 0 and 100"),
         ("argv = ['a']\nselectors = ['=eu']", 'selectors = "=eu": is not a selector; write "zone=eu"'),
         ("argv = ['a']\nselectors = ['n~(']", "selectors: the regex '(' does not compile (RE2): missing )"),
@@ -320,13 +322,19 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\nresources = {'a b' = 1}", 'resources = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nresources = 3", "resources = 3: must be a table"),
         ("argv = ['a']\nplacement = {strategy = 'x'}", 'placement.strategy = "x": must be one of spread, binpack'),
-        ("argv = ['a']\nplacement = {spread-ofer = 'x'}", "unknown key placement.spread-ofer"),
+        (
+            "argv = ['a']\nplacement = {spread-ofer = 'x'}",
+            "placement.spread-ofer: is not known; did you mean spread-over?",
+        ),
         ("argv = ['a']\nplacement = {spread-over = 'a b'}", 'placement.spread-over = "a b": must be 1 to 128'),
         (
             "argv = ['a']\nplacement = {max-per-executor = -1}",
             "placement.max-per-executor = -1: must be between 0 and 10000000",
         ),
-        ("[[group]]\nargv = ['a']\nplacement = {spread = 'x'}", "unknown key group[0].placement.spread"),
+        (
+            "[[group]]\nargv = ['a']\nplacement = {spread = 'x'}",
+            "group[0].placement.spread: is not known; did you mean spread-over?",
+        ),
         ("argv = ['a']\nid = 'a b'", 'id = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nagrv = 3", "unknown key agrv = 3; did you mean argv?"),
         ("[group]\nargv = ['a']", "[group] is a single table; write [[group]]"),

@@ -119,6 +119,21 @@ def test_an_invalid_option_is_refused(client: Client, options: Any, kind: type[E
         client.command(["true"], **options)
 
 
+@pytest.mark.parametrize("name", ["slots", "tasks", "jobs"])
+@pytest.mark.parametrize("value", [-1, 1 << 60])
+def test_an_invalid_quota_is_refused_by_the_name_of_its_argument(client: Client, name: str, value: int):
+    with pytest.raises(InvalidArgument, match=f"^{name} = {value}: must be between 0 and 1000000000"):
+        client.projects.set("p", **{name: value})
+
+
+def test_an_error_in_a_job_file_names_the_file_and_the_key_with_dashes(client: Client, tmp_path: Path):
+    file = tmp_path / "job.toml"
+    file.write_text('argv = ["true"]\nretries = 1\nretry-on = 300')
+
+    with pytest.raises(InvalidArgument, match=r"job\.toml: retry-on = 300: must be between 1 and 255"):
+        client.start(file)
+
+
 def test_a_framework_job_is_submitted(client: Client, master: Any):
     job = client.start(
         {"type": "counting", "config": {"parts": 2}, "path": ["lib"]}, id="c", selectors=["zone=eu"], max_failures=3

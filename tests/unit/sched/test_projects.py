@@ -157,9 +157,9 @@ def test_the_number_of_projects_is_limited(cluster, monkeypatch):
         ({"name": "a b"}, 'name = "a b": must be'),
         ({"weight": 0}, "weight = 0: must be between 1 and 1000"),
         ({"weight": 1_001}, "weight = 1001: must be between 1 and 1000"),
-        ({"slots_max": -1}, "slots = -1: must be between 0 and"),
-        ({"tasks_max": 1 << 60}, "tasks = 1152921504606846976: must be between"),
-        ({"jobs_max": -1}, "jobs = -1: must be"),
+        ({"slots_max": -1}, "slots_max = -1: must be between 0 and"),
+        ({"tasks_max": 1 << 60}, "tasks_max = 1152921504606846976: must be between"),
+        ({"jobs_max": -1}, "jobs_max = -1: must be"),
     ],
 )
 def test_an_invalid_project_is_rejected_with_the_field_the_value_and_the_limits(

@@ -62,6 +62,11 @@ def test_the_first_of_six_fields_is_the_second():
     ]
 
 
+@pytest.mark.parametrize("cron", ["0 0 * * ?", "0 0 ? * *", "0 0 0 * * ?"])
+def test_a_question_mark_means_any_day(cron: str):
+    assert shown(cron, ms(2026, 1, 1, 12), 2, "UTC") == ["2026-01-02 00:00:00 UTC", "2026-01-03 00:00:00 UTC"]
+
+
 def test_the_last_time_is_found():
     assert last_fire_ms("30 2 * * *", BERLIN, ms(2026, 3, 30, 0)) == ms(2026, 3, 29, 1)
     assert last_fire_ms("*/5 * * * *", "UTC", ms(2026, 1, 1, 0, 5)) == ms(2026, 1, 1, 0, 5)

@@ -5,6 +5,8 @@ from tiflow.base.values import parse_bytes
 from tiflow.errors import NotFound
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
+from tiflow.spec.model import QUOTA_MAX
+from tiflow.spec.rules import Between
 from tiflow.views.records import ProjectInfo
 
 
@@ -48,6 +50,8 @@ class Projects:
         """
         for key, value in (("slots", slots), ("tasks", tasks), ("jobs", jobs), ("weight", weight)):
             check_type(key, value, int | None)
+            if value is not None and key != "weight":  # the masters know the quotas by other names
+                Between(0, QUOTA_MAX).check(key, value)
         request = api.SetProject(
             name=name,
             slots_max=slots,

@@ -13,7 +13,6 @@ from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import (
     ADDRESS_CHARS_MAX,
     LABELS_MAX,
-    QUOTA_MAX,
     SCHEDULE_NAME_CHARS_MAX,
     SLOTS_MAX,
     WEIGHT_MAX,
@@ -33,6 +32,7 @@ from tiflow.sched.state.model import (
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
     INLINE_BYTES_MAX,
+    QUOTA_MAX,
     TIMEOUT_MS_MAX,
     TOKEN_CHARS_MAX,
     GroupSpec,

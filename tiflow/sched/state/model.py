@@ -32,7 +32,6 @@ LABELS_MAX = 64  #: per executor
 ADDRESS_CHARS_MAX = 300
 CHUNK_TASKS = 4_096  #: tasks per `Ended` row
 WEIGHT_MAX = 1_000
-QUOTA_MAX = 1_000_000_000
 SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
