@@ -17,7 +17,7 @@ from tiflow.cli.common.options import given
 from tiflow.errors import escape
 
 BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
-DRAWN_CELLS_MAX = 1_200  #: larger tables are plain text, because rich takes a second for 5,000 cells
+DRAWN_CELLS_MAX = 400  #: larger tables are plain text, because rich would be too slow
 #: the symbol of each level, the same in ASCII, and its color
 _LEVELS = {
     "ok": ("●", "+", "green"),

@@ -5,10 +5,12 @@ All text is passed as `Text`, so rich never reads it as markup.
 
 from collections.abc import Sequence
 
+from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+TEXT_CELLS_MIN = 20  #: longer columns may be cut to this width
 _STATE_COLUMNS = ("STATE", "OUTCOME", "ROLE", "EVENT", "LAST RUN")
 _COLORS = {
     **dict.fromkeys(("succeeded", "alive", "leader", "valid", "ok", "intact"), "green"),
@@ -25,13 +27,27 @@ def console() -> Console:
 
 
 def draw_table(headers: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[bool], titled: bool) -> None:
-    """Print escaped cells. If the terminal is too narrow, the widest columns are cut, but never the first one."""
+    """Print escaped cells. On a narrow terminal, long texts are cut and some columns are left out."""
+    screen = console()
+    columns = list(zip(headers, *rows, strict=True))
+    widths = [max(map(cell_len, column)) for column in columns]
+    is_text = [at > 0 and width > TEXT_CELLS_MIN for at, width in enumerate(widths)]
+    needed = {at: TEXT_CELLS_MIN if is_text[at] else width for at, width in enumerate(widths)}
+
+    def importance(at: int) -> tuple[bool, bool, int]:
+        return not set(columns[at][1:]) <= {"-", "0"}, is_text[at], -at
+
+    for at in sorted(range(2, len(columns)), key=importance):
+        if sum(needed.values()) + 2 * (len(needed) - 1) > screen.width:
+            del needed[at]
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), show_header=titled)
-    for header, is_right in zip(headers, right, strict=True):
-        table.add_column(_cell(header), justify="right" if is_right else "left", no_wrap=header == headers[0])
+    for at in needed:
+        table.add_column(_cell(headers[at]), justify="right" if right[at] else "left", no_wrap=not is_text[at])
     for row in rows:
-        table.add_row(*map(_cell, row, headers))
-    console().print(table)
+        table.add_row(*(_cell(row[at], headers[at]) for at in needed))
+    screen.print(table)
+    if len(needed) < len(columns):
+        screen.print(Text("-o wide shows more columns", "dim"))
 
 
 def draw_bars(title: str, bars: Sequence[tuple[str, str, float, float]]) -> None:

@@ -69,6 +69,7 @@ def _redraw(frames: Iterator[_Frame]) -> None:
     title = f"{click.get_current_context().command_path} (press Ctrl-C to quit)"
     view, viewed_at_s = Text(), 0.0
     with Live(console=Console(file=sys.stdout), auto_refresh=False, redirect_stdout=False) as live:
+        live.console.show_cursor()  # it would stay hidden if the command is killed
         for frame in frames:
             if frame.out is None:
                 age = span(round(time.monotonic() - viewed_at_s))
