@@ -94,7 +94,7 @@ def test_schedules_in_the_python_client(cluster: Cluster):
         schedules.create("sdk", TRUE, "* * * * *")
     handle = schedules.trigger("sdk")
     assert handle.wait(timeout=20).state == "succeeded"
-    assert next(client.job(handle.id).history().events).by == "schedule tenant:sdk, by ada"
+    assert handle.history().events[0].by == "schedule tenant:sdk, by ada"
     assert [one.name for one in schedules.list()].count("sdk") == 1
     resumed = schedules.resume("sdk")
     assert resumed.next_at_ms is not None

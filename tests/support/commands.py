@@ -8,8 +8,7 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.cli.access.config import ContextInfo
 from tiflow.cli.admin.executor_status import ExecutorDetails
 from tiflow.cli.common.several import Deleted
-from tiflow.cli.job.records import FileRecord, JobDescription, LogRecord, SentSignal, StartedJob
-from tiflow.client.results import Result
+from tiflow.cli.job.records import FileRecord, JobDescription, LogRecord, ResultRecord, SentSignal, StartedJob
 from tiflow.errors import TiflowError
 from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
@@ -58,7 +57,7 @@ LINES = (
     Line("job history good --chart", attempts.JobHistory),
     Line("job get stuck", attempts.JobDetails),
     Line("job history good", attempts.JobHistory),
-    Line("job results good", Result, is_stream=True),
+    Line("job results good", ResultRecord, is_stream=True),
     Line("job logs good --all", LogRecord, is_stream=True),
     Line("job files good", list[FileRecord]),
     Line("job pause stuck", _Job),

@@ -107,9 +107,9 @@ def _show_job(info: "JobDetails") -> None:
         _show_groups(info)
     _show_conditions(info)
     _show_checkpoints(info)
-    if info.failed:
+    if info.failed and not (info.durable or info.long_running):
         echo()
-        print_errors(info, err=False)
+    print_errors(info, err=False)
 
 
 def print_errors(info: "JobDetails", *, err: bool) -> None:

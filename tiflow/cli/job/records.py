@@ -23,6 +23,17 @@ class JobDescription(Struct, frozen=True):
     config: Any  #: of a long-running job; otherwise None
 
 
+class ResultRecord(Struct, frozen=True):
+    """The outcome of a task: a `Result` without its exception, which is not data."""
+
+    group: str
+    index: int
+    value: Any
+    error: str
+    attempt: int
+    state: str
+
+
 class FileRecord(Struct, frozen=True):
     """An output file of a task."""
 

@@ -16,6 +16,7 @@ from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import FORMATS, given
 from tiflow.cli.common.output import echo, is_wide, json_line, note, print_record, print_table
 from tiflow.cli.common.paths import OutputPath
+from tiflow.cli.job.records import ResultRecord
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import cell, task_name
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
@@ -143,10 +144,14 @@ def explaining(job: "Job[Any]") -> Iterator[None]:
         done.set()
 
 
-def _with_named_floats(result: "Result") -> dict[str, Any]:
+def _record(result: "Result", value: Any) -> ResultRecord:
+    return ResultRecord(result.group, result.index, value, result.error, result.attempt, result.state)
+
+
+def _with_named_floats(result: "Result") -> ResultRecord:
     from tiflow.python.json_copy import with_named_floats
 
-    return {**vars(result), "value": with_named_floats(result.value)}
+    return _record(result, with_named_floats(result.value))
 
 
 @contextmanager
@@ -176,7 +181,7 @@ def write_results(file: IO[bytes], results: "Iterable[Result]") -> set[str]:
         with suppress(OSError):  # a pipe or a device
             file.truncate(0)
     for result in chain(first, results):
-        line = json_line(result)
+        line = json_line(_record(result, result.value))
         if b"null" in line and result.value is not None:
             line = json_line(_with_named_floats(result))
         file.write(line)
