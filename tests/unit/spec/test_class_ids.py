@@ -2,8 +2,7 @@
 
 from weakref import WeakValueDictionary
 
-from tiflow.python import classes
-from tiflow.replay.data import dump
+from tiflow.python import classes, pickler
 
 
 class Changing(WeakValueDictionary[str, type]):
@@ -17,7 +16,7 @@ def pickled(text: str) -> bytes:
     class Local:
         pass
 
-    return classes.without_ids(dump((Local, text))[0])
+    return classes.without_ids(pickler.dumps((Local, text)))
 
 
 def test_only_the_ids_are_removed_while_other_threads_add_classes(monkeypatch):
