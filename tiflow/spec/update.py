@@ -10,7 +10,9 @@ from tiflow.spec.model import Framework, JobSpec
 from tiflow.spec.names import shown
 
 #: keys of the job file, apart from [config] and the retry policy, that only take effect when a process starts
-_UPDATABLE = ("path", "timeout", "grace", "limits", "files", "attachments")
+_UPDATABLE = ("path", "timeout", "grace", "ulimits", "files", "attachments")
+#: the fields of the job model whose options have other names
+_KEYS = {"attempts": "retries", "limits": "ulimits", "job_timeout_ms": "deadline", "queue_timeout_ms": "expires"}
 
 
 def master_of(spec: JobSpec) -> Framework:
@@ -68,7 +70,7 @@ def _same(old: Any, new: Any) -> bool:
 def _differing_fields(old: Struct, new: Struct, *ignored: str) -> Iterator[str]:
     for name in old.__struct_fields__:
         if name not in ignored and getattr(old, name) != getattr(new, name):
-            yield name.removesuffix("_ms").removesuffix("_s").replace("_", "-")
+            yield _KEYS.get(name, name).removesuffix("_ms").removesuffix("_s").replace("_", "-")
 
 
 def _config(spec: JobSpec) -> dict[str, Any]:

@@ -170,7 +170,7 @@ def test_another_cluster_on_the_same_ports_is_not_mistaken_for_this_one(
     cluster.children[0].process = process
     (tmp_path / "m0.log").write_text("127.0.0.1:20000 is in use")
 
-    class Other(nullcontext):
+    class Other:
         """Responds before our process has found that the port is in use."""
 
         def executors(self) -> list[object]:
@@ -180,7 +180,7 @@ def test_another_cluster_on_the_same_ports_is_not_mistaken_for_this_one(
             ended.append(5)
             return [SimpleNamespace(pid=8, reachable=True, auth="required")]
 
-    monkeypatch.setattr("tiflow.client.client.Client", lambda *_, **__: Other(Other()))
+    monkeypatch.setattr("tiflow.client.client.Client", lambda *_, **__: nullcontext(SimpleNamespace(admin=Other())))
 
     with pytest.raises(FailedPrecondition, match=r"m0 exited with code 5: 127\.0\.0\.1:20000 is in use"):
         cluster.wait_ready(SimpleNamespace(asked=False))

@@ -317,7 +317,7 @@ def test_the_examples_are_good(name: str):
         ("type = 'fake'\n[config]\nworkers = 4", "config: unknown key workers = 4; did you mean worker-count?"),
         ("type = 'a b'", 'type = "a b": must be 1 to 128 letters'),
         (f"type = '{'x' * 33}'", "must have 1 to 32 characters, got 33"),
-        ("argv = ['a']\n[config]\na = 1", "config: only job types have one; remove it, or set their"),
+        ("argv = ['a']\n[config]\na = 1", "config: only job types have one; remove it, or set type"),
         ("[config]\na = 1\n[[group]]\nargv = ['a']", "config: only job types have one; remove it"),
         ("argv = ['a']\nresources = {'a b' = 1}", 'resources = "a b": must be 1 to 128 letters'),
         ("argv = ['a']\nresources = 3", "resources = 3: must be a table"),

@@ -26,7 +26,7 @@ def test_set_takes_toml_values_and_plain_strings(file: str):
     a, b = spec.groups
     assert (spec.id, spec.project, spec.priority, spec.labels) == ("j", "red", 80, {"a.b": "1"})
     assert (a.count, b.count, a.timeout_ms) == (1, 3, 0)
-    assert (b.timeout_ms, b.work.argv, b.work.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
+    assert (b.timeout_ms, b.work.argv, b.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
 
 
 @pytest.mark.parametrize(

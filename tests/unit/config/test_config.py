@@ -205,7 +205,7 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "64KiB"]),
         ("[worker]\npreload = ['a b']", {}, ['worker.preload = "a b"', "must be the name of a module"]),
         ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "0 (unlimited)"]),
-        ("[worker]\ngrowth-max = '1GB'", {}, ['worker.growth-max = "1GB"', "is not a size"]),
+        ("[worker]\ngrowth-max = '1XB'", {}, ['worker.growth-max = "1XB"', "is not a size"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
         ("[env]\n'A=B' = 'c'", {}, ['env: "A=B"', "cannot be an environment variable"]),

@@ -102,7 +102,7 @@ def test_a_worker_that_is_declared_again_while_it_stops_runs_again():
         ({"b": WorkerSpec(kind="other")}, "must be one of the kinds"),
         ({"b": WorkerSpec(selectors="zone=eu")}, "must be a list"),
         ({"b": WorkerSpec(resources={"memory": "much"})}, "memory"),
-        ({"b": WorkerSpec(retries=-2)}, "attempts"),
+        ({"b": WorkerSpec(retries=-2)}, "retries = -2"),
         ({f"w{n}": {} for n in range(1_000)}, "at most 999 workers"),
     ],
 )
