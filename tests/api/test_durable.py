@@ -423,10 +423,11 @@ def in_a_thread():
         (lambda: same.options(secrets={"A": "default/missing"})(1), "step 1, call same at .*missing"),
         (lambda: same.start(1), "cannot start same.*use `submit`"),
         (lambda: tiflow.put(1), "a workflow cannot use"),
+        (lambda: tiflow.connect().executor().submit(abs, 1), "a workflow cannot use"),
         (lambda: tiflow.task(lambda: os._exit(3))(), "exit code 3"),
         (lambda: tiflow.sleep("soon"), 'duration = "soon": is not a duration'),
     ],
-    ids=["thread", "wait", "signal", "pickle", "secret", "start", "put", "crash", "duration"],
+    ids=["thread", "wait", "signal", "pickle", "secret", "start", "put", "executor", "crash", "duration"],
 )
 def test_a_mistake_in_a_job_is_named(function, message: str):
     with pytest.raises(Exception, match=message):

@@ -89,9 +89,9 @@ def test_the_documented_groups_of_tasks_run_in_order(cluster: Cluster, tmp_path:
         assert sorted(packed.getnames()) == ["small", "small/0.png", "small/1.png"]
 
 
-def test_a_worker_process_ends_with_its_job_and_knows_the_masters(cluster: Cluster):
+def test_a_worker_process_ends_after_keep_warm_and_knows_the_masters(cluster: Cluster):
     client = cluster.client()
-    with client.executor() as pool:
+    with client.executor(keep_warm=0.1) as pool:
         pid, addresses = pool.submit(lambda: (os.getpid(), os.environ["TIFLOW_MASTER_ADDRS"])).result(timeout=30)
     assert set(addresses.split(",")) == set(cluster.addresses.values())
 

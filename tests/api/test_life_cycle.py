@@ -15,7 +15,7 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
     job = start_map(client, "marks:gated", [str(gate)] * 12, path=WORK, id="pausable")
     eventually(lambda: [task.state for task in job.tasks()].count("running") == 2)
 
-    assert "pausable is Paus" in cluster.cli("job", "pause", "pausable", check=True).stdout
+    assert "pausable is paus" in cluster.cli("job", "pause", "pausable", check=True).stdout
     assert job.pause().state in ("pausing", "paused")
     gate.touch()
     eventually(lambda: job.info().state == "paused")

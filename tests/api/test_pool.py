@@ -617,7 +617,8 @@ def test_everyday_python_gives_the_same_results_as_in_a_process_pool(cluster: Cl
 
     expected, found = (run_python(cluster, script, *args, cwd=tmp_path) for args in ((), (cluster.master_addrs,)))
 
-    assert found.splitlines() == expected.splitlines()
+    # The only intended difference: records at INFO reach the log of a task.
+    assert found.splitlines() == expected.replace("root level WARNING", "root level INFO").splitlines()
 
 
 def test_the_client_shows_the_output_of_calls_with_the_name_of_the_call(cluster: Cluster):
@@ -768,7 +769,7 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
         "    if hasattr(os, 'left'):\n"
         "        os.go.set(), os.left.join()\n"
         "        return getattr(os, 'word', 'lost')\n"
-        "with tiflow.connect().executor(grace_s=0) as pool:\n"
+        "with tiflow.connect().executor(grace=0) as pool:\n"
         "    pool.submit(leave).result()\n"
         "    while not (word := pool.submit(finish).result()):\n"
         "        pool.submit(leave).result()\n"
@@ -835,6 +836,24 @@ def test_dask_sees_the_slots_of_the_cluster(client: tiflow.Client, monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 1)
     with client.executor() as pool:
         assert pool._max_workers == 2
+
+
+def test_the_files_through_which_dask_shuffles_are_refused(pool: Executor):
+    def make():
+        return type("File", (), {"__module__": "partd.file"})()
+
+    for future in (pool.submit(id, make()), pool.submit(make)):
+        with pytest.raises(pickle.PicklingError, match="shuffle='tasks'"):
+            future.result(LONG_S)
+
+
+def test_an_executor_refuses_a_workflow(pool: Executor):
+    order = tiflow.workflow(lambda item: item)
+
+    for function in (order, order.options(id="order"), partial(order)):
+        for send in (pool.submit, pool.map):
+            with pytest.raises(TypeError, match=r"is a workflow.*start"):
+                send(function, [1])
 
 
 def test_relative_imports_of_a_script_refer_to_its_package(cluster: Cluster, tmp_path: Path):

@@ -10,6 +10,7 @@ from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.client.calls import job as calls_job
+from tiflow.rpc.channel import Call
 
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """
@@ -39,7 +40,7 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
 def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
     def calls() -> int:
         gc.collect()
-        return sum(type(one).__name__ == "_CallState" for one in gc.get_objects())
+        return sum(type(one) is Call for one in gc.get_objects())
 
     job, before = start_map(cluster.client(), "operator:neg", [1]), calls()
     for _ in range(30):

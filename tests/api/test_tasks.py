@@ -24,7 +24,7 @@ from tests.support.calls import spec_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.support.work.decorated import add, add_inside, fail
 from tiflow.client.calls import job as calls_job
-from tiflow.client.shipping.refs import Handle
+from tiflow.client.shipping.refs import Ref
 
 LONG_S = 60 * SLOWDOWN
 sleep = tiflow.task(time.sleep)
@@ -230,7 +230,7 @@ def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connecte
     assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
     connected.close(cancel=True)
 
-    assert not isinstance(large.outcome, Handle)
+    assert not isinstance(large.outcome, Ref)
     assert len(large.result(0)) == 5 << 20
 
 

@@ -27,7 +27,6 @@ from tiflow.python.future import Future, HasFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
-from tiflow.spec.job_file import in_project
 from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
 from tiflow.spec.steps import check_signal_name
@@ -40,10 +39,12 @@ if TYPE_CHECKING:
     from tiflow.client.shipping import ship
     from tiflow.python import calls
     from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.spec import job_file
 else:  # most commands do not need them
     ship = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
+    job_file = Deferred("tiflow.spec.job_file")
 
 PROGRESS_POLL_S = 0.25  #: time between two looks at a job whose progress is shown and cannot be watched
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
@@ -422,7 +423,7 @@ class Job(HasFuture[R_co]):
             new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
         if not isinstance(new, JobSpec):
             raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
-        spec = in_project(replace(new, id=self.id), "", self._client.project)
+        spec = job_file.in_project(replace(new, id=self.id), "", self._client.project)
         with ship.shipped(spec, self._client._new_upload(spec.project)) as spec:
             return self._client._masters.call(api.UpdateJob(spec, self.uid))
 

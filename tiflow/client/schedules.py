@@ -13,14 +13,15 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
-from tiflow.spec.job_file import in_project, with_options
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
 from tiflow.views.records import ScheduleInfo
 
 if TYPE_CHECKING:
     from tiflow.client.shipping import ship as shipping
-else:  # most commands do not need it
+    from tiflow.spec import job_file
+else:  # most commands do not need them
+    job_file = Deferred("tiflow.spec.job_file")
     shipping = Deferred("tiflow.client.shipping.ship")
 
 
@@ -81,10 +82,10 @@ class Schedules:
         """
         check_type("name", name, str)
         check_type("spec", spec, JobSpec)
-        spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
+        spec = job_file.with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         request = api.CreateSchedule(
             name=name,
-            spec=in_project(structs.replace(spec, id=name), project, self._client.project),
+            spec=job_file.in_project(structs.replace(spec, id=name), project, self._client.project),
             cron=cron,
             timezone=timezone,
             overlap=overlap,
@@ -131,7 +132,7 @@ class Schedules:
         if spec is None:
             return self._masters.call(request)
         check_type("spec", spec, JobSpec)
-        spec = with_options(spec, {"on_failure": on_failure, "on_success": on_success})
+        spec = job_file.with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         with shipping.shipped(spec, self._client._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
             return self._masters.call(structs.replace(request, job=spec))
 

@@ -124,6 +124,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reducers.reduce_exception(obj) or NotImplemented
         if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and hasattr(kind, "_asyncio_future_blocking")):
             return self._reduce_input(obj)
+        if kind.__module__ in reducers.REFUSED:
+            raise pickle.PicklingError(reducers.REFUSED[kind.__module__])
         reduced = singletons.reduce(obj)
         if reduced is None and singletons.is_generator(kind):
             self.generators.append(obj)

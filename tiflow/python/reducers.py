@@ -33,6 +33,12 @@ LOCAL: Mapping[type, Callable[[], Any]] = {
     for make in (threading.Lock, threading.RLock, threading.local, threading.Event, threading.Condition)
 }
 
+#: module → error, for the objects whose copy on another machine would silently give wrong results
+REFUSED: Mapping[str, str] = {
+    "partd.file": "Dask shuffles through files of one machine, and would lose the rows on other machines; pass "
+    "shuffle='tasks' to groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})",
+}
+
 _hides_directory = ContextVar("hides_directory", default=False)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()

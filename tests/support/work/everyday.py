@@ -260,7 +260,7 @@ def surroundings() -> tuple[object, ...]:
         decimal.getcontext().prec,
         sys.flags.optimize,
         os.nice(0),
-        logging.getLogger().level,
+        f"root level {logging.getLevelName(logging.getLogger().level)}",
         len(logging.getLogger().handlers),
     )
 

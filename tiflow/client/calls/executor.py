@@ -21,7 +21,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, seconds_of
 from tiflow.python.raised import InitializerFailed
-from tiflow.python.runner import Arguments, callable_of, name_of, options_of, refuse_in_workflow
+from tiflow.python.runner import Arguments, callable_of, layers, name_of, options_of, refuse_in_workflow
 from tiflow.python.workflows import is_workflow
 from tiflow.spec.model import CLIENT_TTL_MS_MAX
 from tiflow.spec.options import EXECUTOR, check_options
@@ -134,7 +134,7 @@ class Executor(standard.Executor):
         self, named: Any, function: Any, arguments: Iterable[Arguments], *, is_wanted: bool
     ) -> list[CallFuture]:
         refuse_in_workflow()
-        if is_workflow(named):
+        if any(map(is_workflow, layers(named))):
             raise TypeError(f"{name_of(named)} is a workflow, so an executor cannot run it; use its start")
         options: Mapping[str, Any] = self._options
         if own := options_of(named):
