@@ -17,7 +17,7 @@ BENCHMARKS = {
     "cli": "the CPU time of each command",
     "pool": "pools compared with other executors of concurrent.futures",
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
-    "durable": "durable jobs: latency, steps per second, CPU time and memory",
+    "durable": "workflows: latency, steps per second, CPU time and memory",
     "peers": "tiflow compared with Gearman, Ray, Dask, Celery and Dramatiq",
     "replicate": "the job type replicate compared with mysqldump, and changes per second",
 }

@@ -1,4 +1,4 @@
-"""Measures durable jobs on three masters and one executor against their goals.
+"""Measures workflows on three masters and one executor against their goals.
 
 `python -m bench.durable [latency] [steps] [replay] [waiting]`; MASTERS=1 has faster commits.
 """
@@ -102,7 +102,7 @@ def waiting(cluster: Cluster, client: tiflow.Client) -> None:
 
     before = resident_mb()
     with ThreadPoolExecutor(SLOTS) as threads:
-        jobs = list(threads.map(waiter.submit, [2] * WAITING))
+        jobs = list(threads.map(waiter.start, [2] * WAITING))
     for job in jobs[-2 * SLOTS :]:
         eventually(lambda job=job: steps_of(job).total == 3, within_s=600)
     eventually(lambda: not any(executor.running for executor in client.admin.executors()), within_s=600)

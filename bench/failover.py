@@ -35,6 +35,7 @@ def leader_killed(trials: int) -> Table:
             elected_s = time.monotonic() - killed_s
             after.wait()
             dispatched_s = time.monotonic() - killed_s
+            assert job.wait().state == "succeeded"
             restarts = sum(result.attempt - 1 for result in job.results(details=True))
             dispatches.append(dispatched_s)
             table.add_row(str(trial + 1), f"{elected_s:.2f}", f"{dispatched_s:.2f}", str(restarts))

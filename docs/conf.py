@@ -54,7 +54,7 @@ def _complete(app: object, name: str, source: list[str]) -> None:
         pages = "\n".join(sorted(path.stem for path in (REPOSITORY / "docs/decisions").glob("0*.md")))
         source[0] += f"\n```{{toctree}}\n:hidden:\n\n{pages}\n```\n"
     if name == "api":  # autodoc would sort inherited methods by name, and not by topic as in the source
-        entries = [f"autoattribute:: {key}" for key in ("projects", "schedules", "tokens", "secrets", "audit")]
+        entries = [f"autoattribute:: {key}" for key in ("projects", "schedules", "tokens", "secrets", "admin")]
         entries += [f"automethod:: {key}" for part in tiflow.Client.__mro__ for key in vars(part) if key[0] != "_"]
         body = "".join(f"   .. {entry}\n" for entry in entries)
         source[0] = source[0].replace(":: Client\n   :inherited-members:\n   :members:\n", f":: Client\n\n{body}\n")

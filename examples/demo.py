@@ -85,9 +85,7 @@ def run(timeline: Timeline, cluster: dict[str, Any], paths: list[str], expected:
                 timeline.print(kill(client, cluster) + f", with {received:,} of {len(paths):,} results received")
                 at, kill = next(kills)
         took_s = time.monotonic() - started_s
-        timeline.print(
-            f"job {job.id} is {client.job(job.id).info().state}: {len(paths) / took_s:,.0f} files/s, {took_s:.2f} s"
-        )
+        timeline.print(f"job {job.id} is {job.info().state}: {len(paths) / took_s:,.0f} files/s, {took_s:.2f} s")
         return check_result(client, job.id, merged, expected, len(paths))
 
 
@@ -99,7 +97,7 @@ def check_result(
         f"the counts of all {len(expected):,} words are right": merged == expected,
         f"the log contains the end of each of the {total:,} tasks": set(finishes) == set(range(total)),
         "each task finished exactly once": all(count == 1 for count in finishes.values()),
-        "the job is succeeded": client.job(job_id).info().state == "succeeded",
+        "the job has succeeded": client.job(job_id).info().state == "succeeded",
     }
     console.print(frequency_table(merged))
     for text, holds in checks.items():

@@ -12,7 +12,7 @@ from aiohttp import web
 import tiflow
 
 
-@tiflow.task(timeout="10s", retries=0)
+@tiflow.task(timeout="10s")
 def count_primes(below):
     return sum(all(n % d for d in range(2, math.isqrt(n) + 1)) for n in range(2, below))
 
@@ -20,7 +20,7 @@ def count_primes(below):
 async def primes(request):
     try:
         count = await count_primes.submit(int(request.match_info["below"]))  # other requests go on meanwhile
-    except (tiflow.TaskFailed, tiflow.errors.Unavailable) as error:
+    except (tiflow.TaskFailed, tiflow.Canceled, tiflow.errors.Unavailable) as error:
         raise web.HTTPServiceUnavailable(text=str(error)) from error
     return web.json_response({"primes": count})
 
@@ -29,5 +29,4 @@ app = web.Application()
 app.router.add_get(r"/primes/{below:\d{1,9}}", primes)
 
 with tiflow.connect():
-    count_primes.submit(0).result()  # the first call waits for the leader, which would block the event loop
     web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]) if sys.argv[1:] else 8080)

@@ -1,7 +1,6 @@
-"""A pool: calls functions of this script on the executors of a cluster.
+"""A `concurrent.futures.Executor` that calls functions of this script on a cluster.
 
-bin/tiflow dev &
-TIFLOW_MASTER_ADDRS=127.0.0.1:10240 .venv/bin/python examples/pool.py
+.venv/bin/python examples/pool.py
 """
 
 import os
@@ -19,7 +18,7 @@ def lines(path: str) -> int:
 
 def main() -> None:
     paths = sorted(map(str, Path(sysconfig.get_path("stdlib")).glob("*.py")))
-    with tiflow.connect(os.environ.get("TIFLOW_MASTER_ADDRS", "127.0.0.1:10240")).executor() as pool:
+    with tiflow.connect() as client, client.executor() as pool:
         counts = dict(zip(paths, pool.map(lines, paths, chunksize=10), strict=True))
         longest = sorted(paths, key=counts.__getitem__)[-10:]
 

@@ -24,7 +24,7 @@ import uuid
 from collections.abc import Iterable
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any, Self, Unpack
+from typing import Any, Self
 
 from prefect.context import FlowRunContext, serialize_context
 from prefect.events.worker import EventsWorker
@@ -44,12 +44,12 @@ for _kind in BaseAnnotation.__subclasses__():  # without this, `quote(x)` is unp
 
 
 class TiflowTaskRunner(TaskRunner):
-    """Runs the tasks of each flow run in a pool of the cluster that `tiflow.connect()` finds or starts.
+    """Runs the tasks of each flow run on the cluster that `tiflow.connect()` finds or starts.
 
-    The arguments are `tiflow.PoolOptions`. They are checked when the flow submits its first task.
+    The arguments are the options of `Client.executor`. They are checked when the flow submits its first task.
     """
 
-    def __init__(self, **options: Unpack[tiflow.PoolOptions]) -> None:
+    def __init__(self, **options: Any) -> None:
         super().__init__()
         self._options, self._lock = options, threading.Lock()
         self._client: tiflow.Client | None = None
@@ -85,7 +85,7 @@ class TiflowTaskRunner(TaskRunner):
 
 class _Future(PrefectConcurrentFuture):
     def __reduce__(self) -> tuple[Any, ...]:
-        """As an argument this is the pool's future, so the task waits without a slot, and gets the final state."""
+        """As an argument this is the executor's future, so the task waits without a slot, and gets the final state."""
         return _same, (self.wrapped_future,)
 
 

@@ -38,7 +38,7 @@ part_chaos() { # two minutes of partitions, full disks, power failures and wrong
     $python -m tests.system.chaos "$@"
 }
 
-part_long-faults() { # a minute without MariaDB, three minutes of kills for durable jobs, 100 kills of workers
+part_long-faults() { # a minute without MariaDB, three minutes of kills for workflows, 100 kills of workers
     scripts/test-setup.sh 1
     TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 TIFLOW_KILLS=100 $python "${pytest[@]}" -o faulthandler_timeout=0 \
         tests/system/faults/test_{database_outage,durable_faults}.py \

@@ -8,7 +8,7 @@ Example::
     with tiflow.connect(), joblib.parallel_config(backend="tiflow"):
         print(joblib.Parallel()(joblib.delayed(pow)(2, n) for n in range(10)))
 
-Further arguments of `parallel_config` are `PoolOptions`.
+Further arguments of `parallel_config` are the options of `Client.executor`.
 """
 
 import os

@@ -71,7 +71,7 @@ class Measurements:
         return self._single("one Python task", lambda: run_job(self._client))
 
     def command(self) -> Figures:
-        return self._single("one command", lambda: list(self._client.command(["true"]).results(details=True)))
+        return self._single("one command", lambda: list(self._client.command(["true"]).results()))
 
     def _single(self, what: str, action: Callable[[], object]) -> Figures:
         times = latencies_ms(action)

@@ -97,17 +97,17 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: paused, dependency, quota (of slots), room, backoff, secret, step (of a durable job) or job-master, if `held`
+    #: paused, dependency, quota (of slots), room, backoff, secret, step (of a workflow) or job-master, if `held`
     #: is set; otherwise executors if none can run a task now, or placement if the tasks are about to be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
-    signal: str = ""  #: name of the signal for which a durable job waits; "" if it waits for something else
+    signal: str = ""  #: name of the signal for which a workflow waits; "" if it waits for something else
     has_timer: bool = False  #: whether a sleep or a timeout of the workflow is running, which will wake it
 
     @property
     def awaits_step(self) -> bool:
-        """Whether the tasks wait for a step of their durable job, and so need no executor yet."""
+        """Whether the tasks wait for a step of their workflow, and so need no executor yet."""
         return self.cause == "step"
 
 
@@ -133,7 +133,7 @@ class JobInfo(Struct, frozen=True):
     labels: dict[str, str] = {}  #: labels of the job
     data_bytes: int | None = None  #: size of its large values, items and files; only from `Job.info`
     follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Job.info`
-    parent: str = ""  #: id of the durable job of which this job is a step; only from `Job.info`
+    parent: str = ""  #: id of the workflow of which this job is a step; only from `Job.info`
     explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
     preparing: tuple[str, ...] = ()  #: what executors do before tasks can start; `waiting` includes these lines
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks

@@ -1,4 +1,4 @@
-"""The steps of durable jobs as users see them. Their outcomes are pickles, which this module does not load."""
+"""The steps of workflows as users see them. Their outcomes are pickles, which this module does not load."""
 
 from contextlib import suppress
 
@@ -13,7 +13,7 @@ PREVIEWED_BYTES_MAX = 4 << 10
 
 
 class StepInfo(Struct, frozen=True):
-    """A step of a durable job. A call that runs in the process of the job is recorded when it has ended."""
+    """A step of a workflow. A call that runs in the process of the job is recorded when it has ended."""
 
     number: int  #: counts from 1, in the order in which the function has begun the steps
     kind: str  #: call, job, sleep, signal, or end for the outcome of the function itself
@@ -35,7 +35,7 @@ class StepInfo(Struct, frozen=True):
 
 
 class JobSteps(Struct, frozen=True):
-    """A page of the steps of a durable job."""
+    """A page of the steps of a workflow."""
 
     steps: tuple[StepInfo, ...]  #: by number
     total: int  #: all steps of the job

@@ -92,7 +92,7 @@ def notebook(tmp_path: Path, cluster: Cluster) -> Iterator[Notebook]:
 
 def test_tables_follow_the_calls_and_their_threads_end(notebook: Notebook):
     connection = notebook.run("cluster")
-    futures = notebook.run("futures = gated.map(['1', '<script>', '3']); futures[2].stop(); futures")
+    futures = notebook.run("futures = gated.map(['1', '<script>', '3']); futures[2].cancel(force=True); futures")
     future = notebook.run("futures[0]")
     pool = notebook.run("pool = cluster.executor(); pool.submit(abs, futures[0]); pool")
     notebook.wait_for(future, "gated: 0 of 1 ended, 1 running")
@@ -110,7 +110,7 @@ def test_tables_follow_the_calls_and_their_threads_end(notebook: Notebook):
     )
     notebook.run("cluster.close()")
     notebook.wait_for(connection, "^cluster .*, closed")
-    notebook.wait_for(pool, "^pool .*, ended\nabs: 1 of 1 ended, 1 succeeded$")
+    notebook.wait_for(pool, "^executor, closed\nabs: 1 of 1 ended, 1 succeeded$")
     eventually(lambda: notebook.run("updaters()") == "0")
 
 
@@ -158,5 +158,5 @@ def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebo
     notebook.run("job.cancel(); cluster.close(cancel=True)")
     eventually(lambda: notebook.run("updaters()") == "0")
     notebook.run("tiflow.client.display.notebook.SILENCE_S_MAX = 0")
-    gone = notebook.run("tiflow.Job[Any](tiflow.connect('127.0.0.1:1', timeout=0.1), 'gone', 1)")
+    gone = notebook.run("tiflow.Job(tiflow.connect('127.0.0.1:1', timeout=0.1), 'gone', 1)")
     notebook.wait_for(gone, "^job gone\nUnavailable: .*\nno longer updated")

@@ -48,7 +48,7 @@ def test_a_flow_runs_on_the_cluster_and_prefect_knows_its_tasks(
         states = [(run["name"].rpartition("-")[0], run["state_name"]) for run in runs]
         assert sorted(states) == [
             ("crash_once", "Completed"),
-            ("fail", "failed"),
+            ("fail", "Failed"),
             *[("kind", "Completed")] * 2,
             *[("kind", "NotReady")] * 2,
             ("nested", "Completed"),
