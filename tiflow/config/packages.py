@@ -14,7 +14,7 @@ _INDEX_URL = r"file:///\S*|https?://([^\s/?#@]+@)?([\w.-]+|\[[0-9a-f:]+\])(:[0-9
 
 
 class PackagesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """The environments of jobs with `env`."""
+    """The environments of jobs with `packages`."""
 
     index_url: str = ""  #: "": as the variables of uv or pip say, or else PyPI
     wheels: str = ""  #: directory of wheels; without `index_url`, no index is used

@@ -40,17 +40,17 @@ def _for_module(name: str, group: GroupSpec) -> str:
         return ""
     if _has_package(name):
         found = _pins([name])
-        return f"the executor has {found}, which lacks {name!r}; name another version in `env`"
+        return f"the executor has {found}, which lacks {name!r}; name another version in `packages`"
     if group.packages is None:
-        package = "name its package in `env`"
+        package = "name its package in `packages`"
     elif group.packages.prebuilt:
         package = f"install its package in the environment {group.packages.prebuilt}"
     else:
-        package = f"add its package to env = {describe(group.packages)}"
+        package = f"add its package to packages = {describe(group.packages)}"
     if not (group.files and group.files.working_dir):
         own = 'send it with working_dir="."'
     elif group.is_attached:
-        own = "open a new pool: this one has working_dir as it was at its start, without what .gitignore lists"
+        own = "connect again: calls have working_dir as it was at the first call, without what .gitignore lists"
     else:
         own = "it must be in working_dir when the job is submitted, and not be listed in .gitignore"
     return f"if {name!r} is from a package index, {package}; if it is your own code, {own}"
@@ -61,7 +61,7 @@ def _for_file(path: str, group: GroupSpec) -> str:
         return ""
     remedy = f"if {path!r} is a file of the client, name it in `inputs`"
     if group.files.working_dir:
-        start = "the pool was opened" if group.is_attached else "the job was submitted"
+        start = "the first call was submitted" if group.is_attached else "the job was submitted"
         remedy += f": working_dir is as it was when {start}, without credentials and what .gitignore lists"
     return remedy
 

@@ -1,4 +1,4 @@
-"""Warnings, errors and progress lines about `env`, `working_dir` and `inputs`."""
+"""Warnings, errors and progress lines about `packages`, `working_dir` and `inputs`."""
 
 from pathlib import Path
 from unittest.mock import Mock

@@ -41,7 +41,9 @@ class LocalProjects:
         """Add a project with those that it refers to, or a file. uv reports what does not exist, if it needs it."""
         path = os.path.normpath(path)
         if len(self._files) > FILES_MAX:
-            raise InvalidArgument(f"env: must have at most {FILES_MAX} local dependencies, one of which is {path}")
+            raise InvalidArgument(
+                f"packages: must have at most {FILES_MAX} local dependencies, one of which is {path}"
+            )
         if os.path.isfile(path):
             self._files[path] = read_bytes(path)
         elif is_project(path) and (file := f"{path}/{PROJECT}") not in self._files:
@@ -107,7 +109,7 @@ def read_toml(path: str) -> dict[str, Any]:
     try:
         return tomllib.loads(read_bytes(path).decode("utf-8-sig")) if os.path.exists(path) else {}
     except ValueError as error:
-        raise InvalidArgument(f"env: {path} is not valid TOML: {error}") from None
+        raise InvalidArgument(f"packages: {path} is not valid TOML: {error}") from None
 
 
 def read_bytes(path: str) -> bytes:
@@ -116,7 +118,7 @@ def read_bytes(path: str) -> bytes:
         with open(path, "rb") as file:
             return file.read(FILES_BYTES_MAX + 1)
     except (OSError, ValueError) as error:
-        raise InvalidArgument(f"env: {path} cannot be read: {getattr(error, 'strerror', error)}") from None
+        raise InvalidArgument(f"packages: {path} cannot be read: {getattr(error, 'strerror', error)}") from None
 
 
 def _referred(directory: str, document: dict[str, Any]) -> list[str]:

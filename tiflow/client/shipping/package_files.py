@@ -1,4 +1,4 @@
-"""Reads the file that `env` names, with the files that belong to it."""
+"""Reads the file that `packages` names, with the files that belong to it."""
 
 import os
 import re
@@ -56,7 +56,7 @@ def read_package_files(path: str, working_dir: str = "") -> bytes:
         else:
             texts[REQUIREMENTS] = f"-e ./{local.name_of(directory)}"
     elif name.endswith(".toml") or name in ("poetry.lock", "Pipfile.lock", "pdm.lock"):
-        raise InvalidArgument(f"env = {path}: this format is not supported; export it to a requirements file")
+        raise InvalidArgument(f"packages = {path}: this format is not supported; export it to a requirements file")
     else:
         lines: dict[str, list[str]] = {}
         _add_requirements(path, REQUIREMENTS, lines, set())
@@ -64,7 +64,7 @@ def read_package_files(path: str, working_dir: str = "") -> bytes:
         texts = {kind: "\n".join(part) for kind, part in lines.items()}
     data = msgpack.encode({name: text.encode() for name, text in texts.items()} | local.files())
     if len(data) > FILES_BYTES_MAX:
-        raise InvalidArgument(f"env = {path}: must have at most {FILES_BYTES_MAX} bytes, got {len(data)}")
+        raise InvalidArgument(f"packages = {path}: must have at most {FILES_BYTES_MAX} bytes, got {len(data)}")
     return data
 
 
@@ -72,7 +72,7 @@ def _check_project(path: str, *, is_locked: bool) -> None:
     read_bytes(path)
     if not is_locked and not _lists_dependencies(path):
         raise InvalidArgument(
-            f"env = {path}: has no dependencies in [project]; list them, or use a requirements file"
+            f"packages = {path}: has no dependencies in [project]; list them, or use a requirements file"
         )
 
 
@@ -104,7 +104,7 @@ def _with_local(lines: list[str], local: LocalProjects, bases: list[str]) -> lis
                 lines[at] = ""  # such a project usually has its dependencies in this file
                 continue
             if not path:
-                raise InvalidArgument(f"env: {line.strip()}: there is no project or wheel at {paths[0]}")
+                raise InvalidArgument(f"packages: {line.strip()}: there is no project or wheel at {paths[0]}")
             local.add(path)
             found[at] = match, path
     for at, (match, path) in found.items():
@@ -131,4 +131,4 @@ def _read(path: str) -> str:
     try:  # PowerShell writes UTF-16
         return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
     except ValueError as error:
-        raise InvalidArgument(f"env: {path} cannot be read: {error}") from None
+        raise InvalidArgument(f"packages: {path} cannot be read: {error}") from None

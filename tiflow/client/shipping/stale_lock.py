@@ -15,7 +15,7 @@ def warn_if_stale(path: str, lock: str, project: str) -> None:
     with suppress(ValueError, LookupError, TypeError, AttributeError):  # uv reports invalid files
         if missing := _not_locked(lock, tomllib.loads(project)["project"]):
             logging.getLogger(__name__).warning(
-                "env = %s is out of date, so tasks may lack what pyproject.toml requires: %s; run `uv lock`",
+                "packages = %s is out of date, so tasks may lack what pyproject.toml requires: %s; run `uv lock`",
                 path,
                 ", ".join(missing),
             )

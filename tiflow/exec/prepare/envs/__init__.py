@@ -1,4 +1,4 @@
-"""The Python environments of tasks with `env`. The agent process directs the builds, which run in boxes.
+"""The Python environments of tasks with `packages`. The agent process directs the builds, which run in boxes.
 
 `Environments` in `cache.py` is a step of the preparation. It identifies an environment by its project and packages,
 and builds each one once. Packages can run code when they are installed, so uv runs like a task, as a child of the

@@ -65,7 +65,7 @@ class Build:
 
     async def run(self, packages: Packages, blob: str) -> None:
         """Build `self.directory`. `blob`: path of the files of `packages`. Raises CannotRun, NoSpace, OSError."""
-        self._name = f"env = {describe(packages)}"
+        self._name = f"packages = {describe(packages)}"
         files = {REQUIREMENTS: "\n".join(packages.requirements).encode()}
         if packages.file:
             files = await asyncio.to_thread(_read_files, blob)
@@ -175,9 +175,9 @@ def _read_files(blob: str) -> dict[str, bytes]:
     try:
         files = msgpack.decode(data, type=dict[str, bytes])
     except (MsgspecError, ValueError) as error:
-        raise CannotRun(f"env: its files cannot be read: {error}") from None
+        raise CannotRun(f"packages: its files cannot be read: {error}") from None
     if len(files) > 2 * FILES_MAX or not all(map(_is_name, files)):
-        raise CannotRun("env: its files cannot be read: there are too many, or a name is not valid")
+        raise CannotRun("packages: its files cannot be read: there are too many, or a name is not valid")
     return files
 
 

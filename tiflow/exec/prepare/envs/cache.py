@@ -103,7 +103,7 @@ class Environments:
         directory = name if name.startswith("/") else named.get(name)
         if not directory:
             raise CannotRun(
-                f"env = {name}: this executor has no prebuilt environment of this name (packages.prebuilt has: "
+                f"packages = {name}: this executor has no prebuilt environment of this name (packages.prebuilt has: "
                 f'{", ".join(named) or "none"}); for a package, write a list: ["{name}"]'
             )
         for_python = not isinstance(assignment.spec.work, Command)
@@ -118,7 +118,7 @@ class Environments:
             except InvalidArgument as error:
                 raise CannotRun(box.explain(str(error), "")) from None
             except TimeoutError:
-                raise OSError(f"env = {directory}: its file system does not respond") from None
+                raise OSError(f"packages = {directory}: its file system does not respond") from None
             finally:
                 self._boxes.release(box, may_run=may_run)
             self._remember(checked, None)
@@ -181,7 +181,7 @@ class Environments:
             await self._build_in_box(key, packages, assignment)
 
     async def _build_in_box(self, key: str, packages: Packages, assignment: Assignment) -> None:
-        name, files = f"env = {describe(packages)}", files_of(assignment.spec)
+        name, files = f"packages = {describe(packages)}", files_of(assignment.spec)
         async with self._turn(assignment.project):
             started_s, box = time.monotonic(), self._boxes.take("build")
             build = Build(self._guardian, box, self._index, self._variables)

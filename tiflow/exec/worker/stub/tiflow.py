@@ -1,4 +1,4 @@
-"""Replaces tiflow in the Python programs that a task with `env` starts. This directory is their PYTHONPATH."""
+"""Replaces tiflow in the Python programs that a task with `packages` starts. This directory is their PYTHONPATH."""
 
 import os
 import sys
