@@ -19,7 +19,7 @@ from tiflow.replay.data import Store
 from tiflow.replay.ledger import ask
 from tiflow.replay.perform import perform
 from tiflow.replay.replay import Replay
-from tiflow.spec.failures import CannotRun, describe
+from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
 from tiflow.spec.notifications import EVENT_VARIABLE
 from tiflow.spec.steps import Step, StepRequest
@@ -52,8 +52,8 @@ def _run_job(
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
-            replay.ledger.check_complete(describe(error)[:300])
             raised = Raised.capture(error, attempt.mask)
+            replay.ledger.check_complete(raised.description[:300])
             replay.finish_calls()
             replay.record_end(lambda: store.failure(raised))
             raise CallFailed(raised, final=True) from None

@@ -23,7 +23,7 @@ from urllib.parse import unquote
 from grpc import RpcError, StatusCode
 from h2 import events
 from h2.config import H2Configuration
-from h2.connection import H2Connection
+from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachine
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes
@@ -41,6 +41,7 @@ CONNECT_S = 2.0  #: time limit for each step of a connection attempt
 PING_S, PONG_S = 5.0, 4.0  #: a call pings a silent server after the first time, and fails after the second
 IDLE_S_MAX = 20.0  #: an older connection is not reused, because firewalls drop idle connections silently
 IDLE_MAX = 16  #: connections that a channel keeps for later calls
+IDLE_READS_MAX = 4  #: a connection is not reused if the server keeps sending between calls
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
 _PREFIX = struct.Struct(">BI")  #: of a gRPC message: whether it is compressed, and its size
 _CODES = {str(code.value[0]): code for code in StatusCode}
@@ -64,6 +65,24 @@ class CallError(RpcError):  # type: ignore[misc]
         return self._metadata
 
 
+class _DrainingStates(H2ConnectionStateMachine):
+    def process_input(self, input_: ConnectionInputs) -> list[events.Event]:
+        if input_ is ConnectionInputs.RECV_GOAWAY:
+            return []
+        return super().process_input(input_)
+
+
+class _Http(H2Connection):
+    """Lets a call finish after GOAWAY, which masters send to every old connection. h2 would close at once."""
+
+    def __init__(self) -> None:
+        super().__init__(_CONFIG)
+        self.state_machine = _DrainingStates()
+
+    def clear_outbound_data_buffer(self) -> None:
+        """Keep the acknowledgments that h2 would drop at GOAWAY."""
+
+
 class _Connection:
     """An HTTP/2 connection, which one thread uses at a time. Its methods raise OSError and H2Error.
 
@@ -74,12 +93,14 @@ class _Connection:
         self.socket = socket.create_connection((address_host(address), address_port(address)), timeout_s)
         weakref.finalize(self, self.socket.close).atexit = False
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.http = H2Connection(_CONFIG)
+        self.http = _Http()
+        self.is_draining = False  #: whether the server accepts no further calls
         self.used_s = time.monotonic()
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
     def shake_hands(self, context: ssl.SSLContext | None, host: str, timeout_s: float) -> None:
+        deadline_s = time.monotonic() + timeout_s
         if context is not None:
             self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
             while True:
@@ -87,13 +108,15 @@ class _Connection:
                     self._tls.do_handshake()
                     break
                 self._write(self._outgoing.read())
-                self._incoming.write(self._read(timeout_s))
+                self._incoming.write(self._read(_time_until(deadline_s)))
+            deadline_s = time.monotonic() + timeout_s
         self.http.initiate_connection()
         settings = {SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES, SettingCodes.MAX_FRAME_SIZE: READ_BYTES}
+        settings[SettingCodes.ENABLE_PUSH] = 0
         self.http.update_settings({int(code): value for code, value in settings.items()})
         self.http.increment_flow_control_window(WINDOW_BYTES)
         while self.http.local_settings.initial_window_size != WINDOW_BYTES:  # until the server has agreed
-            self.receive(timeout_s)
+            self.receive(_time_until(deadline_s))
 
     def flush(self) -> None:
         data = self.http.data_to_send()
@@ -119,16 +142,18 @@ class _Connection:
         for event in received:
             if isinstance(event, events.DataReceived):
                 self.http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            elif isinstance(event, events.ConnectionTerminated):
+                self.is_draining = True
         return received
 
     def is_reusable(self) -> bool:
         if time.monotonic() - self.used_s > IDLE_S_MAX or type(self.socket) is not socket.socket:
             return False  # gevent replaces the class, and an older socket would block all greenlets
         try:
-            while not any(isinstance(event, events.ConnectionTerminated) for event in self.receive(0)):
-                pass
+            for _ in range(IDLE_READS_MAX):
+                self.receive(0)
         except BlockingIOError:
-            return True
+            return not self.is_draining
         except (OSError, H2Error):
             return False
         return False
@@ -193,9 +218,17 @@ class Channel:
             connection = _Connection(self.address, timeout_s)
             _remember(self._connections, connection)
             connection.shake_hands(self._context, self._host, timeout_s)
-        except (OSError, H2Error, UnicodeError) as error:
+        except (OSError, H2Error, ValueError) as error:
             raise CallError(StatusCode.UNAVAILABLE, f"{UNSENT}: {_describe(error)}") from None
         return connection
+
+
+def _time_until(deadline_s: float) -> float:
+    """Raises TimeoutError if no time is left."""
+    left_s = deadline_s - time.monotonic()
+    if left_s <= 0:
+        raise TimeoutError
+    return left_s
 
 
 def _remember(references: dict[int, weakref.ref[Any]], value: object) -> None:
@@ -329,6 +362,8 @@ class Call:
             size = min(len(left), http.local_flow_control_window(self._stream), http.max_outbound_frame_size)
             if size <= 0:
                 self._receive(is_sent=False)
+                if len(self._buffer) > MESSAGE_BYTES_MAX:
+                    raise ConnectionError("the server replies without reading the request")
                 continue
             http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left))
             left = left[size:]
@@ -339,10 +374,12 @@ class Call:
         if connection is None:
             raise ConnectionError("Socket closed")
         for event in self._wait(connection):
+            if isinstance(event, events.ConnectionTerminated) and (event.last_stream_id or 0) < self._stream:
+                raise ConnectionError("Connection reset: the server accepts no further calls")
             if getattr(event, "stream_id", 0) != self._stream or self._status is not None:
                 continue
-            if isinstance(event, events.DataReceived):
-                self._buffer += event.data
+            if isinstance(event, events.DataReceived) and self._headers.get(":status") == "200":
+                self._buffer += event.data  # any other body is the error page of a proxy
             elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
                 self._headers.update(event.headers)  # type: ignore[arg-type]  # `_CONFIG` decodes them
             elif isinstance(event, events.StreamEnded):

@@ -301,6 +301,7 @@ class Tls(Struct, tag=True, dict=True):
         """Return a context for a gRPC port, which requires the guest certificate of a client that has no other."""
         context = self.context(server_side=False)
         context.set_alpn_protocols(["h2"])
+        context.hostname_checks_common_name = False  # the common name is a name that the owner may have chosen
         if not self.cert_path and sys.platform == "linux":
             _load_chain(context, self._files())
         elif not self.cert_path:

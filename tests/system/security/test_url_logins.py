@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.support.calls import failures, spec_of, start_map
+from tests.support.calls import failures, spec_of, start, start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.rpc import api
 
@@ -40,7 +40,15 @@ def test_a_viewer_sees_no_secret_of_a_url(tmp_path: Path):
         assert large.wait(timeout=60).state == "succeeded"
         eventually(lambda: sum(job.state == "failed" for job in viewer.jobs()) == 2 * len(packages))
 
+        raising = start(admin, int, f"http://{LOGIN}/")
+        with pytest.raises(ValueError, match=SECRET):
+            raising.result()
+        with pytest.raises(tiflow.RemoteError, match="ValueError") as shown:
+            viewer.job(raising.id).result()
+
         seen = [
+            shown.value,
+            list(viewer._masters.stream(lambda: api.WatchJob(id=raising.id))),
             viewer.admin.overview(),
             list(viewer.admin.cluster_events()),
             viewer._masters.call(api.GetResultStore()),

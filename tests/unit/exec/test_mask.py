@@ -2,6 +2,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tiflow.exec.agent.mask import Mask
+from tiflow.spec.failures import describe
 
 NAMES = {"A": "p/x", "B": "p/y"}
 
@@ -19,3 +20,9 @@ def test_the_result_does_not_depend_on_how_the_output_is_split(secrets: list[str
 
 def test_whole_lines_are_not_delayed():
     assert Mask(NAMES, {"A": "hunter2"}).feed(b"a hunter2 b\nhun") == b"a [secret p/x] b\n"
+
+
+def test_a_url_is_masked_in_an_error_whose_query_was_already_redacted():
+    url = "https://chat.example/token-in-path?version=1"
+
+    assert Mask(NAMES, {"A": url}).text(describe(OSError(f"{url} is down"))) == "OSError: [secret p/x] is down"

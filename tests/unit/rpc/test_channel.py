@@ -4,14 +4,21 @@ import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 
 import grpc
 import pytest
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import StreamEnded
+from hpack import Encoder
+from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, PingFrame, SettingsFrame
 
 from tests.support.cluster import SLOWDOWN
 from tests.support.masters import Methods
 from tiflow.rpc import api, options
 from tiflow.rpc import to_masters as channel
+from tiflow.rpc.channel import CallError, Channel
 from tiflow.views.records import JobInfo, JobUpdate
 
 PING_S = 0.2
@@ -109,3 +116,60 @@ def test_an_idle_connection_is_reused(firewall: Firewall):
         masters.call(api.ListExecutors())
 
         assert firewall.connections == 1
+
+
+@contextmanager
+def scripted(*frames: bytes) -> Iterator[Channel]:
+    """Yield a channel to a server that answers a request with these HTTP/2 frames."""
+
+    def serve(listener: socket.socket) -> None:
+        http = H2Connection(H2Configuration(client_side=False))
+        http.initiate_connection()
+        with listener.accept()[0] as connection:
+            while data := connection.recv(65_536):
+                has_request = any(isinstance(event, StreamEnded) for event in http.receive_data(data))
+                connection.sendall(http.data_to_send())
+                if has_request:
+                    connection.sendall(b"".join(frames))
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, args=(listener,), daemon=True).start()
+        yield Channel(f"127.0.0.1:{listener.getsockname()[1]}", None)
+
+
+def headers(fields: dict[str, str], *flags: str) -> bytes:
+    return HeadersFrame(1, Encoder().encode(fields), flags=["END_HEADERS", *flags]).serialize()
+
+
+def test_a_call_finishes_on_a_connection_that_the_server_retires():
+    """Otherwise no backup could take longer than the age at which masters renew connections."""
+    frames = (
+        headers({":status": "200"}),
+        GoAwayFrame(last_stream_id=1).serialize(),
+        DataFrame(1, b"\0\0\0\0\2ok").serialize(),
+        headers({"grpc-status": "0"}, "END_STREAM"),
+    )
+    with scripted(*frames) as server:
+        assert server.unary_unary("/a/b")(b"", timeout=60) == b"ok"
+        assert not [connection for connection in server._idle if connection.is_reusable()]
+
+
+def test_the_error_page_of_a_proxy_means_that_the_master_is_unavailable():
+    page = DataFrame(1, b"<html>Bad Gateway</html>", flags=["END_STREAM"]).serialize()
+    with scripted(headers({":status": "502"}), page) as server, pytest.raises(CallError, match="502") as raised:
+        server.unary_unary("/a/b")(b"", timeout=60)
+
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def test_a_server_cannot_prolong_the_handshake_by_pings():
+    def ping(listener: socket.socket) -> None:
+        with listener.accept()[0] as connection, suppress(OSError):
+            connection.sendall(SettingsFrame().serialize())
+            while connection.recv(65_536):
+                connection.sendall(PingFrame().serialize())
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=ping, args=(listener,), daemon=True).start()
+        with pytest.raises(CallError, match="timed out"):
+            Channel(f"127.0.0.1:{listener.getsockname()[1]}", None).unary_unary("/a/b")(b"", timeout=0.2)

@@ -6,6 +6,8 @@ This prevents accidents. A task can still print a secret in another form.
 import re
 from collections.abc import Mapping
 
+from tiflow.errors import redact
+
 LINE_BYTES_MIN = 4  #: shorter lines of a secret would match too much other text
 
 
@@ -16,7 +18,8 @@ class Mask:
         self._names = {
             line: f"[secret {names[variable]}]".encode()
             for variable, value in values.items()
-            for line in map(bytes.strip, value.encode().splitlines())
+            for form in (value, redact(value))  # errors arrive with the logins and queries of URLs already masked
+            for line in map(bytes.strip, form.encode().splitlines())
             if len(line) >= LINE_BYTES_MIN
         }
         self._longest = max(map(len, self._names), default=0)

@@ -15,7 +15,7 @@ import signal
 import struct
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Never
 
@@ -195,6 +195,7 @@ class Worker:
         self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
         self._variables: dict[str, str] = {}  #: of the last batch
         self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
+        self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
         self._has_left_threads = False
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
@@ -269,9 +270,10 @@ class Worker:
         self._stoppable = False
         if not self.is_leaving:
             if error:
+                error = cut(self._mask(error))
                 self._streams.write_error(f"tiflow: {error}\n")
             run_us, is_failed = (boot_ns() - self._words[STARTED_NS]) // 1_000, bool(error)
-            self._left = End(None, run_us, cut(error), final=is_failed, stopped=not is_failed, leaves=not is_failed)
+            self._left = End(None, run_us, error, final=is_failed, stopped=not is_failed, leaves=not is_failed)
         self.is_leaving = True
         self._leaves += 1
         if self.stopped or self._leaves > LEAVES_MAX:
@@ -375,6 +377,7 @@ class Worker:
 
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
         self._number, running.group = batch.number, batch.spec
+        self._mask = batch.mask
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang

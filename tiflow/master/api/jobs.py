@@ -18,7 +18,7 @@ from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import has_expired
-from tiflow.master.auth.redaction import shown_spec, shown_steps
+from tiflow.master.auth.redaction import shown_spec, shown_steps, shown_update
 from tiflow.master.context import Context, job_not_found
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.steps import step_page
@@ -255,7 +255,7 @@ class JobService:
         self._context.record_wait(request.waiter, request.uid)
         async for update in Watch(self._context, request).updates():
             self._context.record_wait(request.waiter, update.job.uid)
-            yield update
+            yield shown_update(update, caller.principal)
 
     async def wait_jobs(self, request: api.WaitJobs, caller: Caller) -> list[JobInfo]:
         context = self._context

@@ -1,5 +1,9 @@
-"""What a caller is shown of a job. Viewers do not see its input: environment, items, pickles, config and signals."""
+"""What a caller is shown of a job. Viewers do not see its input: environment, items, pickles, config and signals.
 
+They see an exception only as redacted text: its pickle may hold anything, such as a request with its password.
+"""
+
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import redact
@@ -7,7 +11,9 @@ from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Command, Framework, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
-from tiflow.views.records import TaskInfo
+from tiflow.views.records import JobUpdate, TaskInfo
+
+_EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the error of the row
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
@@ -38,14 +44,22 @@ def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
     return tasks if principal.has_role(SUBMITTER) else [replace(task, item="") for task in tasks]
 
 
+def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
+    if principal.has_role(SUBMITTER):
+        return update
+    rows = (replace(row, exception=_EMPTY_EXCEPTION) if row.exception else row for row in update.rows)
+    return replace(update, rows=tuple(rows))
+
+
 def shown_steps(steps: tuple[Step, ...], principal: Principal) -> tuple[Step, ...]:
     """The values of signals are input. So are arguments, which could be guessed from their digest."""
     return steps if principal.has_role(SUBMITTER) else tuple(map(_without_input, steps))
 
 
 def _without_input(step: Step) -> Step:
-    is_signal = step.spec.kind == SIGNAL
-    outcome = replace(step.outcome, data=b"") if step.outcome and is_signal else step.outcome
+    outcome = step.outcome
+    if outcome and (outcome.error or step.spec.kind == SIGNAL):
+        outcome = replace(outcome, data=b"")
     return replace(step, spec=replace(step.spec, digest=0), outcome=outcome)
 
 
