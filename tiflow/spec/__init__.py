@@ -1,1 +1,18 @@
-"""The definition of a job, shared by clients, masters and executors."""
+"""The job model, which clients, masters and executors share. It knows nothing about any of them.
+
+Users describe a job with options, in Python or in a job file. These are checked and converted to the records of
+`model`, which travel to the leader and into the log.
+
+    model, record, rules       the records of a job, their format, and the bounds of their fields
+    options                    the one set of options, where each applies, and its conversion to fields
+    job_file, parse, sources   job files, the values of their keys, and items that come from files
+    validate, field_errors     checks of a whole job, and errors that name the option
+    items, packs, blobs        how items, files and large values are encoded
+    names, keys                job ids, idempotency keys and fencing tokens
+    steps                      the steps and signals of workflows
+    follow_ups, notifications  what `on_failure` and `on_success` start
+    cron, selectors, placeholders, packages, secrets
+                               the rules for these parts of a job
+    update                     which changes a long-running job accepts
+    failures                   how the exceptions of user code are described
+"""

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
 from tiflow.base.decoders import decoder
+from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.base.toml import check_keys, read_toml, type_error
 from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
@@ -62,7 +63,6 @@ from tiflow.spec.options import (
     with_call_options,
 )
 from tiflow.spec.parse import master_work
-from tiflow.spec.paths import is_of_executors, with_slashes
 from tiflow.spec.sources import lines
 
 

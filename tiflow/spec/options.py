@@ -34,8 +34,7 @@ from tiflow.spec.model import (
     RetryPolicy,
     Selector,
 )
-from tiflow.spec.packages import parse_packages
-from tiflow.spec.parse import parse_amount, parse_resources, parse_selector
+from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
 from tiflow.spec.rules import Between, check_fields
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta

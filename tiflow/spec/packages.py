@@ -1,13 +1,11 @@
 """The rules for the packages of a group, and the files that name them."""
 
-import os
 import re
 
-from tiflow.errors import InvalidArgument, redact
+from tiflow.errors import redact
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Blob, Framework, GroupSpec, Packages
-from tiflow.spec.paths import absolute
-from tiflow.spec.rules import ID_CHARS, check_fields
+from tiflow.spec.rules import check_fields
 
 #: The blob of a group is a msgpack map of files. INDEX has the URL of the default index that SETTINGS name
 REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX = "requirements.txt", "constraints.txt", "uv.toml", "index"
@@ -61,39 +59,3 @@ def check_sent(group: GroupSpec) -> None:
     """Raise InvalidField if a group still names a file of the client."""
     if group.packages is not None and group.packages.file and files_of(group) is None:
         raise InvalidField("packages", "must be read by the client; list the packages instead", group.packages.file)
-
-
-_is_known_file = re.compile(
-    r"(\S*/)?(requirements[\w-]*\.(txt|in)|pyproject\.toml|uv\.lock|environment\.ya?ml)"
-).fullmatch
-
-
-def parse_packages(value: str | list[str], directory: str | None) -> Packages:
-    """Convert the option `packages`. Paths are relative to `directory`, which is None if the job comes from another
-    machine. Raises InvalidArgument."""
-    given = f"packages = {value!r:.80}"
-    if isinstance(value, list):
-        if file := next(filter(_is_known_file, value), None):
-            raise InvalidArgument(f'{given}: has a file; write packages = "{file}", without a list')
-        return Packages(requirements=tuple(value))
-    if value.endswith((".yml", ".yaml")) and value != "ruamel.yaml":
-        raise InvalidArgument(
-            f"{given}: files of conda are not supported; list the packages, or create the environment on the "
-            "executors and name its path"
-        )
-    if os.path.basename(value) in ("Pipfile", "setup.py", "setup.cfg"):
-        raise InvalidArgument(f"{given}: this format is not supported; export it to a requirements file")
-    is_file = value.endswith((".txt", ".in", ".toml", ".lock"))
-    if not is_file and re.fullmatch(ID_CHARS, value):
-        return Packages(prebuilt=value)
-    if not is_file and (value in ("", ".") or re.search(r"^[^/]*[=<>\[@, ]", value)):
-        raise InvalidArgument(
-            f'{given}: must be a list of packages, such as ["numpy==2.*"], a requirements file, pyproject.toml, '
-            "uv.lock, or the path or name of a prebuilt environment"
-        )
-    if directory is None and (is_file or not value.startswith("/")):
-        raise InvalidArgument(f"{given}: files of the client cannot be read here; list the packages")
-    path = absolute(os.path.expanduser(value), directory or "/")
-    if is_file:
-        return Packages(file=path)
-    return Packages(prebuilt=path)

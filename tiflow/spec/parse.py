@@ -1,5 +1,6 @@
 """Parses selectors, resources, labels and configurations from job files, settings and arguments."""
 
+import os
 import re
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
@@ -8,12 +9,14 @@ from typing import Any
 import msgspec
 from msgspec import msgpack
 
+from tiflow.base.paths import absolute
 from tiflow.base.values import SIZE_UNITS, parse_pairs, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     AMOUNT_MAX,
     LABEL_CHARS_MAX,
     Framework,
+    Packages,
     Selector,
 )
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
@@ -111,3 +114,39 @@ def check_label(label: str, value: str, key: str) -> None:
         raise InvalidArgument(
             f"{key}: the value of {label} must be at most {LABEL_CHARS_MAX} printable characters, on one line"
         )
+
+
+_is_known_file = re.compile(
+    r"(\S*/)?(requirements[\w-]*\.(txt|in)|pyproject\.toml|uv\.lock|environment\.ya?ml)"
+).fullmatch
+
+
+def parse_packages(value: str | list[str], directory: str | None) -> Packages:
+    """Convert the option `packages`. Paths are relative to `directory`, which is None if the job comes from another
+    machine. Raises InvalidArgument."""
+    given = f"packages = {value!r:.80}"
+    if isinstance(value, list):
+        if file := next(filter(_is_known_file, value), None):
+            raise InvalidArgument(f'{given}: has a file; write packages = "{file}", without a list')
+        return Packages(requirements=tuple(value))
+    if value.endswith((".yml", ".yaml")) and value != "ruamel.yaml":
+        raise InvalidArgument(
+            f"{given}: files of conda are not supported; list the packages, or create the environment on the "
+            "executors and name its path"
+        )
+    if os.path.basename(value) in ("Pipfile", "setup.py", "setup.cfg"):
+        raise InvalidArgument(f"{given}: this format is not supported; export it to a requirements file")
+    is_file = value.endswith((".txt", ".in", ".toml", ".lock"))
+    if not is_file and re.fullmatch(ID_CHARS, value):
+        return Packages(prebuilt=value)
+    if not is_file and (value in ("", ".") or re.search(r"^[^/]*[=<>\[@, ]", value)):
+        raise InvalidArgument(
+            f'{given}: must be a list of packages, such as ["numpy==2.*"], a requirements file, pyproject.toml, '
+            "uv.lock, or the path or name of a prebuilt environment"
+        )
+    if directory is None and (is_file or not value.startswith("/")):
+        raise InvalidArgument(f"{given}: files of the client cannot be read here; list the packages")
+    path = absolute(os.path.expanduser(value), directory or "/")
+    if is_file:
+        return Packages(file=path)
+    return Packages(prebuilt=path)

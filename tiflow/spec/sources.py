@@ -13,11 +13,11 @@ from time import monotonic
 
 from msgspec.structs import replace
 
+from tiflow.base.paths import with_slashes
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
-from tiflow.spec.paths import with_slashes
 from tiflow.spec.validate import check_not_after
 
 CHARS_MAX = 512 << 20  #: of the items that a client reads

@@ -8,10 +8,10 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
-from tiflow.spec.masking import masked, masked_config
 from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.views import stale
 from tiflow.views.job_filter import STATES
+from tiflow.views.masking import masked, masked_config
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 

@@ -14,8 +14,8 @@ from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.daemon.histogram import Histogram
 from tiflow.master.api.hosts import HostService
-from tiflow.spec.masking import masked, masked_text
 from tiflow.views.diagnosis import HostInfo
+from tiflow.views.masking import masked, masked_text
 from tiflow.views.records import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
 
 NOW_MS, GIB = 1_800_000_000_000, 1 << 30

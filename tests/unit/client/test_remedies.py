@@ -13,7 +13,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.prepare.envs.build import _reason
 from tiflow.python.specs import group_spec
 from tiflow.spec.model import Command
-from tiflow.spec.packages import parse_packages
+from tiflow.spec.parse import parse_packages
 from tiflow.views.records import JobInfo
 
 LOCK = """

@@ -15,8 +15,8 @@ from tiflow.config.master import MasterConfig, load_master, metadata_warning
 from tiflow.config.settings import prepare_data_dir
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.spec.masking import masked_settings
 from tiflow.spec.model import MEMBER_RETRY, RetryPolicy
+from tiflow.views.masking import masked_settings
 
 ROOT = Path(__file__).parents[3]
 

@@ -59,8 +59,8 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
 
 
 def _describe(id: str) -> JobDescription:
-    from tiflow.spec.masking import masked, masked_config
     from tiflow.spec.update import master_of
+    from tiflow.views.masking import masked, masked_config
 
     spec = connect().job(id).info(spec=True).spec
     assert spec is not None

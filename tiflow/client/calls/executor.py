@@ -11,6 +11,7 @@ from itertools import islice
 from types import TracebackType
 from typing import Any, TypeVar
 
+from tiflow.base.paths import absolute
 from tiflow.client.calls.future import CallFuture
 from tiflow.client.calls.queue import Gate
 from tiflow.client.calls.runner import CLIENT_TTL_S, ClusterRunner, Sender
@@ -26,7 +27,6 @@ from tiflow.python.workflows import is_workflow
 from tiflow.spec.model import CLIENT_TTL_MS_MAX
 from tiflow.spec.options import EXECUTOR, check_options
 from tiflow.spec.parse import parse_selector
-from tiflow.spec.paths import absolute
 
 FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
 

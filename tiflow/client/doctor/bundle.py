@@ -17,8 +17,8 @@ from tiflow.errors import MASK, FailedPrecondition, PermissionDenied, TiflowErro
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
-from tiflow.spec.masking import masked, masked_text
 from tiflow.views.diagnosis import Finding, HostInfo
+from tiflow.views.masking import masked, masked_text
 from tiflow.views.overview import Overview
 from tiflow.views.records import JobPage
 

@@ -11,13 +11,13 @@ from typing import Any
 
 from msgspec import Raw, msgpack
 
+from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.packing import Source, file_source
 from tiflow.python.encoding import Pickled
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import item_text
 from tiflow.spec.model import TASK_FILES_MAX, Files, GroupSpec
-from tiflow.spec.paths import for_executors, with_slashes
 
 FILES_MAX = 1_000_000  #: inputs of all tasks of a group that depend on the task
 

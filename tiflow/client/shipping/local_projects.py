@@ -16,9 +16,9 @@ from typing import Any
 
 import tomlkit
 
+from tiflow.base.paths import for_executors, with_slashes
 from tiflow.errors import InvalidArgument
 from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, PROJECT, TREE
-from tiflow.spec.paths import for_executors, with_slashes
 
 UNKNOWN_VERSION = "0+unknown"
 #: the keys of [tool.uv] that describe a project. The others are settings

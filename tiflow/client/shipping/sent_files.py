@@ -12,6 +12,7 @@ from pathlib import PurePath
 
 from msgspec.structs import replace
 
+from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.client.shipping import inputs, working_dir
 from tiflow.client.shipping.packing import Packer, Source
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
@@ -20,7 +21,6 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Command, Files, GroupSpec, Python, Work
-from tiflow.spec.paths import is_of_executors, with_slashes
 from tiflow.spec.validate import check_files
 
 COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
+from tiflow.base.paths import for_executors
 from tiflow.spec.model import Command, GroupSpec
-from tiflow.spec.paths import for_executors
 
 
 def with_paths_of_executors(group: GroupSpec) -> GroupSpec:

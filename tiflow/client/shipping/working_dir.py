@@ -14,13 +14,13 @@ from typing import NamedTuple
 from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from tiflow.base import terminal
+from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.credentials import has_credentials
 from tiflow.client.shipping.packing import Source, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.spec import packs
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.paths import for_executors, with_slashes
 
 FILES_MAX = 10_000  #: each command copies them
 BYTES_MAX = 512 << 20

@@ -27,10 +27,10 @@ from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.security.tls import Tls
 from tiflow.spec.items import items_encode
-from tiflow.spec.masking import masked_settings
 from tiflow.spec.rules import check_id
 from tiflow.store.local import Store
 from tiflow.views.diagnosis import HISTORIES_MAX
+from tiflow.views.masking import masked_settings
 
 CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk

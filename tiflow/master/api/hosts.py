@@ -23,9 +23,9 @@ from tiflow.rpc.status import from_rpc_error
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
-from tiflow.spec.masking import masked_settings
 from tiflow.store.local import Store
 from tiflow.views.diagnosis import HISTORIES_MAX, HostInfo
+from tiflow.views.masking import masked_settings
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together

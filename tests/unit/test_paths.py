@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tiflow.spec import paths
+from tiflow.base import paths
 
 
 @pytest.mark.parametrize(
