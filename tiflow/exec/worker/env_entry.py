@@ -34,13 +34,13 @@ def check(directory: str, for_python: bool) -> list[str]:
     """Check a prebuilt environment, in a helper process. Raises InvalidArgument."""
     if not os.access(f"{directory}/bin/python", os.X_OK):
         raise InvalidArgument(
-            f"packages = {directory}: tasks on this executor cannot run its bin/python; create the environment there, or "
-            "choose executors that have it with selectors"
+            f"packages = {directory}: tasks on this executor cannot run its bin/python; create the environment "
+            "there, or choose executors that have it with selectors"
         )
     if for_python and not os.path.isdir(_site_packages(directory)):
         raise InvalidArgument(
-            f"packages = {directory}: has no lib/python{PYTHON}/site-packages; create it with Python {PYTHON}, which this "
-            "executor runs"
+            f"packages = {directory}: has no lib/python{PYTHON}/site-packages; create it with Python {PYTHON}, "
+            "which this executor runs"
         )
     return []
 
