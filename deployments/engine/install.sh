@@ -135,7 +135,7 @@ build() {
     local conflicts
     conflicts=$("${pip[@]}" check) || fail "the packages do not fit together; use the requirements.lock of this release: $conflicts"
     write_launcher "$directory"
-    "$directory/bin/tiflow" version >/dev/null || fail "$wheel does not start; see its error above"
+    "$directory/bin/tiflow" --version >/dev/null || fail "$wheel does not start; see its error above"
     install -m 0755 "$SELF" "$directory/install.sh"
 }
 
