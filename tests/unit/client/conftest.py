@@ -20,6 +20,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.status import trailing_metadata
+from tiflow.spec.blobs import Kept
 from tiflow.spec.model import JobSpec
 from tiflow.views.records import (
     Ended,
@@ -208,6 +209,12 @@ class FakeMaster:
 
     def list_executors(self, request: api.ListExecutors, context: Any) -> list[ExecutorInfo]:
         return self.executors
+
+    def keep_blobs(self, request: api.KeepBlobs, context: Any) -> Kept:
+        return Kept(request.project, lease_ms=60_000, is_safe=True)
+
+    def renew_leases(self, request: api.RenewLeases, context: Any) -> tuple[str, ...]:
+        return ()
 
     def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
         fail(context, Unavailable("the executor does not answer"))
