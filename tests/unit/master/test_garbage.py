@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.msgpack import encode
 from structlog.testing import capture_logs
@@ -56,6 +56,7 @@ def check_replicas(machine: Machine) -> None:
 
 
 @given(st.sampled_from(JOBS).flatmap(spoiled_value))
+@example(JOBS[0])
 def test_a_job_is_refused_or_can_run(sent: Any):
     try:
         request = decode_request(api.SubmitJob, encode({"spec": sent, "token": "t", "token_at_ms": 1}))
@@ -82,7 +83,7 @@ def start(actions: list[Action]) -> None:
     for run in actions:
         if isinstance(run, Run) and isinstance(run.assignment.spec.work, Command):
             with suppress(CannotStart):
-                expand_command(run)
+                expand_command(run, {})
 
 
 GROUP = GroupSpec("g", Command(("echo", "{item}")))

@@ -27,6 +27,7 @@ from tiflow.sched.state.model import Executor, Job, Placement
 from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, Framework, GroupSpec, JobSpec
 
 CONFIGS = (b"\x92\x80\x80",)  #: two empty configurations
+RETRY = replace(DEFAULT_RETRY, attempts=3)
 
 
 async def fail(uid: int, error: Exception) -> None:
@@ -50,7 +51,7 @@ class Harness:
 
     def start(self, name: str) -> None:
         self.cluster.apply(
-            StartWorkers(self.job.uid, 1, GroupSpec(name, Framework("t", "kind"), 2, CONFIGS, retry=DEFAULT_RETRY))
+            StartWorkers(self.job.uid, 1, GroupSpec(name, Framework("t", "kind"), 2, CONFIGS, retry=RETRY))
         )
 
     def place(self, group: str, start: int, stop: int, attempt: int = 1) -> Placement:

@@ -20,7 +20,7 @@ ADMIN, OTHER = Principal(USER, "ops", "admin"), Principal(USER, "bob", "viewer")
 HOLDER = Principal(USER, "ada", "viewer", proof_id=ADA.id)
 
 
-@pytest.mark.parametrize(("options", "ttl_ms"), [({}, 90 * DAY_MS), ({"ttl_s": None}, 0)])
+@pytest.mark.parametrize(("options", "ttl_ms"), [({}, 90 * DAY_MS), ({"ttl": None}, 0)])
 def test_a_token_expires_unless_it_is_told_not_to(options: dict[str, None], ttl_ms: int):
     masters = Mock(call=Mock(return_value=""))
     Tokens(masters).create("ada", "viewer", **options)

@@ -358,7 +358,7 @@ def test_the_number_of_drained_executors_is_limited(cluster, monkeypatch):
 
     with pytest.raises(ResourceExhausted, match="undrain those that no longer exist"):
         cluster.apply(DrainExecutor("b"))
-    with pytest.raises(InvalidArgument, match=r"deadline_s = -0\.001: must be between"):
+    with pytest.raises(InvalidArgument, match=r"deadline_ms = -1: must be between"):
         cluster.apply(DrainExecutor("a", -1))
 
 

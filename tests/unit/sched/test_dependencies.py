@@ -126,7 +126,7 @@ def test_a_group_on_failure_runs_only_after_a_failure_which_it_does_not_repair(c
 
 
 def test_a_group_on_failure_that_could_never_run_is_refused():
-    with pytest.raises(InvalidArgument, match=r"max_failures = 1: cancels the groups .* use on_failure"):
+    with pytest.raises(InvalidArgument, match=r"max_failures = 1: cancels the groups .* notify with a follow-up"):
         check_job(spec(("a",), ("alarm", "a!"), max_failures=1))
 
 
