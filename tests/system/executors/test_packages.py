@@ -1,4 +1,4 @@
-"""Jobs with `env`: executors build their environments from a directory of tiny wheels."""
+"""Jobs with `packages`: executors build their environments from a directory of tiny wheels."""
 
 import base64
 import http.server
@@ -93,7 +93,7 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
         child = subprocess.check_output([sys.executable, "-Pc", code], text=True)
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             spawned = pool.apply(version, ["shop"])
-        nested = start(tiflow.connect(), version, "shop").result()
+        nested = tiflow.task(version).submit("shop").result()
         return Answer(), found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"
@@ -135,7 +135,7 @@ def test_files_name_the_packages_and_a_lock_file_pins_them(cluster: Cluster, whe
     subprocess.run(lock, cwd=tmp_path, check=True, capture_output=True)
     jobs = []
     for name in ("uv.lock", "pyproject.toml", "requirements.txt"):
-        (tmp_path / "job.toml").write_text(f'argv = ["shop"]\nenv = "{name}"\nresult = "stdout"')
+        (tmp_path / "job.toml").write_text(f'argv = ["shop"]\npackages = "{name}"\nresult = "stdout"')
         jobs.append(cluster.client().start(tiflow.load_job(tmp_path / "job.toml")))
     for file in tmp_path.iterdir():
         file.unlink()
@@ -205,7 +205,7 @@ def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_p
 def test_settings_of_uv_are_followed_or_refused(cluster: Cluster, tmp_path: Path, settings: str, outcome: str):
     own = project("app", ["shop"], f"[tool.uv]\n{settings}")
     write(tmp_path, {"app/pyproject.toml": own, "shop/pyproject.toml": project("shop", [])})
-    options = {"working_dir": tmp_path / "app", "env": tmp_path / "app/pyproject.toml"}
+    options = {"working_dir": tmp_path / "app", "packages": tmp_path / "app/pyproject.toml"}
     job = cluster.client().command(["shop"], result="stdout", **options)
 
     assert outcome in (job.wait(timeout=60).error or next(job.results()))
@@ -251,7 +251,7 @@ def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(clus
     job = start_map(cluster.client(), "builtins:abs", range(300), packages=["shop==3"]).wait(timeout=60)
 
     assert job.failed == 300
-    assert "env = [shop==3] cannot be built: uv: " in job.error
+    assert "packages = [shop==3] cannot be built: uv: " in job.error
     assert "no version of shop==3" in job.error
     assert eventually(lambda: builds(cluster, job.id, "environment_failed")) == 1
 
@@ -291,12 +291,16 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
 
         error = pool.submit(__import__, "later").exception(60)
         assert repr(error) == """ModuleNotFoundError("No module named 'later'")"""
-        assert "add its package to env = [numpy==0.1]; if it is your own code, open a new pool" in error.__notes__[0]
+        assert (
+            "add its package to packages = [numpy==0.1]; if it is your own code, connect again" in error.__notes__[0]
+        )
         assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
         assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
-    with pytest.raises(ModuleNotFoundError, match=r'in `env`; if it is your own code, send it with working_dir="."'):
+    with pytest.raises(
+        ModuleNotFoundError, match=r'in `packages`; if it is your own code, send it with working_dir="."'
+    ):
         start(client, __import__, "later", retries=0).result()
-    with pytest.raises(TypeError, match="a pool keeps no files"):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="outputs: does not apply to an executor"):
         client.executor(outputs=["*"])
 
     Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
@@ -347,7 +351,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     def file_of(name: str, **options) -> str:
         return next(start_map(client, "builtins:eval", [f"__import__('{name}').__file__"], **options).results())
 
-    assert file_of("click", env="mine") == file_of("click", env=venv) == f"{venv}/{SITE}/click.py"
+    assert file_of("click", packages="mine") == file_of("click", packages=venv) == f"{venv}/{SITE}/click.py"
     assert "cannot run its bin/python" in client.command(["true"], packages="/none").wait(timeout=60).error
     assert 'write a list: ["shop"]' in client.command(["true"], packages="shop").wait(timeout=60).error
 
@@ -356,7 +360,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     program.renew()
     assert file_of("mine") == f"{venv}/{SITE}/mine.py"
     assert not file_of("click").startswith(str(venv))
-    with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
+    with pytest.raises(tiflow.TaskFailed, match=r"add its package to packages = \[shop\]"):
         next(start_map(client, "mine:f", [1], packages=["shop"]).results())
 
 
@@ -386,7 +390,7 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
         for place in ("simple", "corp"):  # the first needs the password of the executor
             index = f'[[tool.uv.index]]\nurl = "http://127.0.0.1:{server.server_port}/{place}"\ndefault = true'
             write(tmp_path, {"pyproject.toml": project("app", ["shop"], index)})
-            own.append(client.command(["shop"], env=tmp_path / "pyproject.toml").wait(timeout=60).error)
+            own.append(client.command(["shop"], packages=tmp_path / "pyproject.toml").wait(timeout=60).error)
         server.shutdown()
 
     assert output.startswith("1\n")
@@ -402,7 +406,7 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
     ("env", "error"),
     [
         ("numpy==2", "must be a list"),
-        ({"A": "b"}, "only commands"),
+        ({"A": "b"}, "must be"),
         (["A=b"], "not a package"),
         ("no.txt", "no.txt"),
         (["-e ./lib"], "local path"),

@@ -26,4 +26,4 @@ def test_calls_run_only_on_executors_with_the_same_python_version(cluster: Clust
     with pytest.raises(FailedPrecondition, match=r"runs Python 3\.99"):
         start_map(cluster.client(), lambda i: i, [1])
     with pytest.raises(FailedPrecondition, match=rf"runs Python 3\.99, but the executors run {python}, 3\.7; "):
-        client.executor()
+        client.executor().submit(square, 1).result()

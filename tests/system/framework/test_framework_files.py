@@ -93,3 +93,14 @@ def test_workers_ask_each_other_across_executors_and_end_with_their_job_master(n
     for ordered in (True, False):  # the server is stopped with the job master, which is not a failure
         results = {result.group: result.value for result in job.results(details=True, ordered=ordered)}
         assert results == {"master": {"is_correct": True, "server": "e1"}, "client": True}
+
+
+@pytest.mark.tier(2)
+def test_members_are_retried_only_after_the_exceptions_in_retry_on(new_cluster: NewCluster):
+    job_types = {"job-types": {"raising": "tests.support.work.raising:Raising"}}
+    cluster = new_cluster(masters=1, executors=1, slots=3, executor_config=job_types)
+
+    job = cluster.client().start({"type": "raising"}, retry_on=OSError, backoff=0.01).wait(timeout=60)
+
+    assert job.state == "failed"
+    assert job.error.endswith("ValueError: attempt 2: ['KeyError: 2', 'ValueError: 3']")

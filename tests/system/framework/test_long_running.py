@@ -62,7 +62,7 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
         old.wait()
 
         cluster.cli("job", "run", "-d", "--from", old.id, "--id", "new", check=True)
-        for again in (("submit", "--from"), ("restart",)):
+        for again in (("run", "-d", "--from"), ("retry",)):
             assert "job new already continues" in cluster.cli("job", *again, old.id).stderr
         old.delete()
 

@@ -1,20 +1,29 @@
 """Worker processes serve one program, in all of its jobs."""
 
+import os
 from itertools import count
 
 import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tests.unit.exec.fake_leader import python
+from tests.unit.exec.fake_leader import eventually, python
 from tiflow.python import code
 from tiflow.spec.model import GroupSpec, Program
 
 APP = """
-import asyncio, contextvars, os
+import asyncio, contextvars, os, sys
 BORN, TENANT, LOOPS = os.urandom(8).hex(), contextvars.ContextVar("tenant"), []
 TENANT.set("nobody")
 def born(_): return BORN
+def hoard(_):
+    LOOPS.append(b"x" * (50 << 20))
+    return os.getpid()
+def pid(_): return os.getpid()
+def exit_first(index): return os.getpid() if index else sys.exit(3)
+async def exit_first_async(index): return exit_first(index)
+async def exit_first_in_child_task(index): return await asyncio.create_task(exit_first_async(index))
+def crash_first(index): return os.getpid() if index else os._exit(3)
 def version(_): return 1
 def variables(_): return [os.environ.get(name) for name in ("PREPARED", "OMP_NUM_THREADS", "MKL_NUM_THREADS")]
 async def tenant(_):
@@ -75,3 +84,67 @@ async def test_setup_variables_context_and_event_loop(start, leader, run):
 
     assert found == [["False", "2", "5"]] * 2
     assert await run("tenant") == [["nobody", 1, 1]] * 2
+
+
+def is_alive(pid: int) -> bool:
+    return os.path.exists(f"/proc/{pid}")
+
+
+async def test_an_idle_process_exits_after_keep_warm(start, leader, run):
+    await start(leader)
+
+    kept, _ = await run("pid", "a")
+    _, expiring = await run("pid", "b", keep_warm_ms=300)
+
+    await eventually(lambda: not is_alive(expiring))
+    assert await run("pid", "a") == [kept, kept]
+
+
+async def test_the_least_recently_used_process_exits_when_a_task_needs_its_memory(start, leader, run):
+    await start(leader, resources={"memory": "1000MiB"})
+    older, _ = await run("hoard", "a")
+    newer, _ = await run("hoard", "b")
+    assert is_alive(older)
+
+    await run("pid", "c", resources={"memory": 810 << 20})
+
+    await eventually(lambda: not is_alive(older))
+    assert await run("pid", "b") == [newer, newer]
+
+
+@pytest.mark.parametrize(
+    ("failure", "error"), [("raise KeyError('no database')", "KeyError: 'no database'"), ("os._exit(3)", "code 3")]
+)
+async def test_a_failed_setup_fails_one_call_and_is_repeated_in_a_new_process(
+    start, leader, run, tmp_path, failure, error
+):
+    (tmp_path / "flaky.py").write_text(f"""
+import os
+def up():
+    assert "PREPARED" not in os.environ
+    os.environ["PREPARED"] = "half"
+    if os.environ["TIFLOW_INDEX"] == "0": {failure}
+    os.environ["PREPARED"] = "all"
+""")
+    await start(leader)
+
+    (variables,) = await run("variables", setup="flaky:up")
+
+    assert variables[0] == "all"
+    assert error in leader.ends(1)[1, 0].error
+    assert not leader.ends(1)[1, 0].final
+
+
+@pytest.mark.parametrize("function", ["exit_first", "exit_first_async", "exit_first_in_child_task", "crash_first"])
+async def test_only_the_call_that_exits_fails(start, leader, run, function):
+    await start(leader)
+    warm, _ = await run("pid")
+
+    (pid,) = await run(function)
+
+    if function == "crash_first":
+        assert pid != warm
+        assert "code 3" in leader.ends(2)[2, 0].error
+    else:
+        assert pid == warm
+        assert leader.ends(2)[2, 0].error == "SystemExit: 3"

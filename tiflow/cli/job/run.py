@@ -231,7 +231,7 @@ def _show_results(job: "Job[Any]", info: "JobDetails") -> bool:
     """Print the first results. Return False if a workflow has no result that can be printed."""
     from tiflow.spec.model import Command as CommandWork
 
-    if info.long_running or info.spec is None:
+    if info.spec is None:
         return True
     if info.durable:
         (result,) = job.results(details=True, pickles=False)
