@@ -87,8 +87,8 @@ def test_a_trace_has_the_steps_and_the_outcome_of_an_attempt(receiver: Receiver,
 def test_a_share_is_sampled_at_a_limited_rate(receiver: Receiver, new_cluster: Callable[..., Cluster]):
     client = start(new_cluster, receiver, 0.5).client()
     began_s = time.monotonic()
-    results = start_map(client, "os:getenv", ["TRACEPARENT"] * 5_000).results(details=True)
-    sampled = {result.index: result.value for result in results if result.value is not None}
+    results = start_map(client, "os:getenv", ["TRACEPARENT"] * 5_000).results()
+    sampled = {index: value for index, value in enumerate(results) if value is not None}
     assert 50 <= len(sampled) <= 100 * (time.monotonic() - began_s + 1)
     assert 15 < sum(index < 100 for index in sampled) < 85
     for index, value in sampled.items():

@@ -1,5 +1,6 @@
 """Archived jobs expire on all masters, and a database that was added later answers for them."""
 
+import os
 import sqlite3
 from contextlib import closing
 
@@ -7,7 +8,7 @@ import pymysql
 import pytest
 
 import tiflow
-from tests.support.calls import start_map
+from tests.support.calls import start, start_map
 from tests.support.cluster import eventually
 from tests.support.rest import Http
 from tiflow.client import job as job_module
@@ -83,6 +84,34 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     with pytest.raises(tiflow.NotFound):
         client.job("succeeded").info()
     eventually(lambda: not mysql.execute("SELECT uid FROM added_later.jobs WHERE id = 'succeeded'"))
+
+
+@pytest.mark.tier(2)
+def test_archived_jobs_raise_their_own_exceptions_until_their_keep_is_over(new_cluster):
+    config = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s"}}
+    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"m1": FAST})
+    client = cluster.client()
+    large_key = os.urandom(50_000)  # its exception does not fit into a row
+    failed = [
+        (start(client, "operator:getitem", {}, "small", id="call"), "small"),
+        (start(client, "operator:getitem", {}, large_key, id="large"), large_key),
+        (start_map(client, "operator:getitem", [{1: 1}, {}], [1, 2], id="map"), 2),
+    ]
+    kept = start(client, "operator:neg", 1, id="kept", keep="1h")
+    expiring = [start(client, "operator:neg", 1), start(client, "operator:getitem", {}, 1, keep=0)]
+
+    eventually(lambda: client.admin.cluster_status().pruned == 6, within_s=60)
+    eventually(lambda: sorted(archived_ids(cluster, "m1")) == ["call", "kept", "large", "map"])
+
+    assert kept.result() == -1
+    for job, key in failed:
+        with pytest.raises(KeyError) as raised:
+            client.job(job.id).result()
+        assert raised.value.args == (key,)
+        assert "KeyError" in str(raised.value.__cause__)
+    for job in expiring:
+        with pytest.raises(tiflow.NotFound):
+            job.info()
 
 
 @pytest.mark.tier(2)
