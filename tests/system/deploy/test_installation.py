@@ -87,7 +87,7 @@ class Installation:
         return {row.split()[0]: row.split()[1] for row in self.manage("list").splitlines()[1:]}
 
     def version(self) -> str:
-        return re.findall(r"\d+\.\d+\.\d+", call(self.tiflow, "version"))[0]
+        return re.findall(r"\d+\.\d+\.\d+", call(self.tiflow, "--version"))[0]
 
 
 @pytest.fixture(scope="module")
