@@ -5,7 +5,7 @@ import gc
 import hashlib
 import os
 from collections.abc import Iterator
-from concurrent.futures import FIRST_EXCEPTION, CancelledError, Future, wait
+from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -119,7 +119,7 @@ def test_a_future_is_replaced_by_its_value_or_passes_on_its_error(client: tiflow
 
     assert total.result(0) == 111
     assert type(failed.exception(0)) is ZeroDivisionError
-    assert type(after_canceled.exception(0)) is CancelledError
+    assert type(after_canceled.exception(0)) is tiflow.Canceled
     assert start(client, partial(divmod, total), parts[1]).result() == (11, 1)
 
 
@@ -232,7 +232,7 @@ def test_items_may_be_large_or_handles(cluster: Cluster, client: tiflow.Client):
     items = [data, handle, np.ones(20_000), data, "plain"]
 
     assert list(start_map(client, len, items).results()) == [2 * MIB, 6, 20_000, 2 * MIB, 5]
-    assert list(start_map(client, bytes.__getitem__, repeat(data), range(30)).results()) == list(data[:30])
+    assert list(start_map(client, bytes.__getitem__, repeat(data, 30), range(30)).results()) == list(data[:30])
     assert len(stores.files(cluster, "e1", MIB)) == 1
 
 

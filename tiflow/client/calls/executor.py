@@ -157,9 +157,10 @@ class Executor(standard.Executor):
         for queue in self._sender.unfinished:
             if cancel_futures:
                 queue.cancel(queue.open_futures())
-        for queue in self._sender.unfinished:
-            if wait:
+        if wait:
+            for queue in self._sender.unfinished:
                 queue.join()
+            self._runner.fetch_left(self._sender.unfinished)
 
     def abort(self) -> None:
         """Shut down, and stop all calls, including running ones."""

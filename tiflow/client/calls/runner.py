@@ -175,13 +175,18 @@ class ClusterRunner:
         finally:
             with self.context.lock:
                 self._refusal = "the connection to the cluster is closed; call tiflow.connect() again"
-                left = list(self.context.left)
             for queue in self._queues:
                 queue.abort()
         if fetch:
-            for future in left:
-                with suppress(Exception):  # `result` tries again, and raises the error
-                    future.fetch_deferred()
+            self.fetch_left()
+
+    def fetch_left(self, queues: Sequence[Queue] | None = None) -> None:
+        """Fetch the results that were left in the cluster and still have a future. Default: those of all queues."""
+        with self.context.lock:
+            left = [future for future in self.context.left if queues is None or future.queue in queues]
+        for future in left:
+            with suppress(Exception):  # `result` tries again, and raises the error
+                future.fetch_deferred()
 
     def _wait(self) -> None:
         """Wait for all calls, also for those that their callbacks submit."""
