@@ -159,7 +159,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
         http("POST", "jobs", WAITS | {"id": id})
     person.opens("jobs/stuck-a", "Why tasks wait main: needs nowhere: 0 of 1")
     person.opens("jobs?q=stuck", "stuck-c Waiting 0 % needs nowhere")
-    for verb, state in {"Pause": "paused", "Resume": "Waiting", "Cancel": "canceled", "Delete": ""}.items():
+    for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
         person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
         person.presses("x", "j", "j", "x")
         if verb == "Cancel":
@@ -404,7 +404,7 @@ def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cl
             assert page.url == printed.strip()
 
 
-def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluster: Cluster):
+def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: Cluster):
     @tiflow.workflow
     def approval() -> object:
         return tiflow.task(repr)(tiflow.signal("<b>approved").result(timeout="3d"))
@@ -417,7 +417,7 @@ def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluste
     person.page.get_by_label("Value").fill('{"by": "ada"}')
     person.presses("Enter")
 
-    person.sees("succeeded", """call repr*Succeeded*{'by': 'ada'}""")
+    person.sees("Succeeded", """call repr*Succeeded*{'by': 'ada'}""")
     client.schedules.delete("approval")
     job.delete()
 

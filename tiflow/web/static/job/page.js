@@ -67,12 +67,12 @@ function Spec({ job }) {
 /** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `countsOf`. */
 const TABS = [
   { tab: "", view: Summary, command: "get" },
-  { tab: "steps", view: Steps, command: "steps", only: isWorkflow },
+  { tab: "steps", view: Steps, command: "get", only: isWorkflow },
   { tab: "tasks", view: Tasks, command: "tasks", count: "total" },
-  { tab: "errors", view: Errors, command: "errors", count: "failed" },
-  { tab: "timeline", view: Timeline, command: "story" },
+  { tab: "errors", view: Errors, command: "get", count: "failed" },
+  { tab: "timeline", view: Timeline, command: "history --chart" },
   { tab: "logs", view: Logs },
-  { tab: "events", view: Events, command: "events" },
+  { tab: "events", view: Events, command: "history" },
   { tab: "spec", view: Spec },
 ];
 

@@ -1,4 +1,4 @@
-// A durable job: what has it done, and what does it wait for?
+// A workflow: what has it done, and what does it wait for?
 import { html } from "../vendor/preact.js";
 import { get, pathOf, send, useData } from "../api.js";
 import { confirm } from "../confirm.js";
@@ -33,8 +33,7 @@ function Result({ name, due_at_ms, error, preview, size_bytes }) {
 const took = (step) => (step.ended_at_ms > step.began_at_ms ? duration(step.ended_at_ms - step.began_at_ms) : "–");
 
 function StepTable({ job, page }) {
-  const state = (step) =>
-    html`<${State} of=${step.state}><//>`;
+  const state = (step) => html`<${State} of=${step.state} />`;
   const columns = [
     ["No.", "w1 number muted wide", (step) => step.number],
     ["Step", "wrap", (step) => html`<${What} job=${job} step=${step} />`],

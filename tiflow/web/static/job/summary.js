@@ -149,7 +149,7 @@ function FollowUp({ id, state, reason }) {
   <//>`;
 }
 
-/** The numbers of tasks say nothing about a durable job, and to wait for a step is no problem. */
+/** The numbers of tasks say nothing about a workflow, and to wait for a step is no problem. */
 function WorkflowSummary({ job }) {
   const [reason] = job.waiting ?? [];
   const awaitsStep = job.explanations?.[0]?.cause === "step";
