@@ -288,7 +288,7 @@ class Job:
                 self._remove(task)
         self._stop_task(master, UPDATED)
 
-    def restart(self) -> None:
+    def retry(self) -> None:
         """Restart all members, like `tiflow job retry`. A job that has failed or was canceled continues."""
         if self.state not in ("failed", "canceled"):
             for task in self._tasks.values():
