@@ -22,7 +22,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python import calls
 from tiflow.python.future import Future, seconds_of
 from tiflow.python.raised import InitializerFailed
-from tiflow.python.runner import Arguments, callable_of, name_of, options_of, refuse_in_workflow
+from tiflow.python.runner import Arguments, callable_of, layers, name_of, options_of, refuse_in_workflow
 from tiflow.python.workflows import is_workflow
 from tiflow.spec.model import CLIENT_TTL_MS_MAX
 from tiflow.spec.options import EXECUTOR, check_options
@@ -134,7 +134,7 @@ class Executor(standard.Executor):
         self, named: Any, function: Any, arguments: Iterable[Arguments], *, is_wanted: bool
     ) -> list[CallFuture]:
         refuse_in_workflow()
-        if is_workflow(named):
+        if any(map(is_workflow, layers(named))):
             raise TypeError(f"{name_of(named)} is a workflow, so an executor cannot run it; use its start")
         options: Mapping[str, Any] = self._options
         if own := options_of(named):
@@ -157,9 +157,10 @@ class Executor(standard.Executor):
         for queue in self._sender.unfinished:
             if cancel_futures:
                 queue.cancel(queue.open_futures())
-        for queue in self._sender.unfinished:
-            if wait:
+        if wait:
+            for queue in self._sender.unfinished:
                 queue.join()
+            self._runner.fetch_left(self._sender.unfinished)
 
     def abort(self) -> None:
         """Shut down, and stop all calls, including running ones."""
