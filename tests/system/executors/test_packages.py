@@ -287,7 +287,8 @@ def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path:
     with client.executor(packages=["numpy==0.1"], working_dir=".") as pool:
         for size in (1, 100_000):
             error = pool.submit(len, numpy.ones(size)).exception(60)
-            assert f"the executor has numpy==0.1, and this process numpy=={numpy.__version__}" in str(error)
+            assert "the executor has numpy==0.1, which lacks" in str(error)
+            assert "name another version in `packages`" in str(error)
 
         error = pool.submit(__import__, "later").exception(60)
         assert repr(error) == """ModuleNotFoundError("No module named 'later'")"""
