@@ -675,7 +675,7 @@ def test_worker_processes_have_the_main_module_of_a_script(cluster: Cluster, tmp
 
     assert run_python(cluster, str(REPOSITORY / "tests/support/work/script.py"), str(tmp_path / "file")) == "right\n"
 
-    assert len(cluster.client().jobs()) == jobs + 3, "no executor has run the script, which would submit more jobs"
+    assert len(cluster.client().jobs()) == jobs + 6, "no executor has run the script, which would submit more jobs"
 
 
 def test_an_interpreter_waits_for_its_calls_before_it_exits(cluster: Cluster):

@@ -32,7 +32,7 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     ended = http("GET", f"{path}?wait=30s&include_config=true")
 
     assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "failed", "JOB_FAILED")
-    assert ended["spec"]["groups"][0]["work"]["env"] == {"A": "******"}
+    assert ended["spec"]["groups"][0]["env"] == {"A": "******"}
     assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyzxyz")
     assert http.all(f"{path}/tasks?group=a&start=1", "tasks", "item") == list("yz")
     assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
@@ -162,7 +162,7 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
 @pytest.mark.parametrize(
     ("method", "path", "body", "status", "text"),
     [
-        ("POST", "jobs", {"argv": ["true"], "atempts": 2}, 400, "did you mean attempts?"),
+        ("POST", "jobs", {"argv": ["true"], "retires": 2}, 400, "did you mean retries?"),
         ("POST", "jobs", {"argv": ["true"], "priority": 10**30}, 400, "priority"),
         ("POST", "jobs", {"argv": ["true"], "items-file": "-"}, 400, "must be an absolute path"),
         ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),

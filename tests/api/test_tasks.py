@@ -51,9 +51,9 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
     ("options", "message"),
     [
         ({"retires": 1}, "did you mean retries"),
-        ({"retries": -1}, "retries = -1: must be a whole number"),
-        ({"retry_on": OSError}, "add retries=3"),
-        ({"retries": 1, "retry_on": [OSError]}, "a tuple of them"),
+        ({"retries": -2}, "retries = -2: must be"),
+        ({"retry_on": OSError}, "add retries = 3"),
+        ({"retries": 1, "retry_on": []}, "retry_on = .*is empty"),
         ({"timeout": "soon"}, 'timeout = "soon": is not a duration'),
         ({"timeout": 0}, "timeout = .*must be between"),
     ],
@@ -123,7 +123,7 @@ def test_submit_does_not_wait_for_a_cluster_that_does_not_answer():
 
 
 @pytest.mark.tier(2)
-def test_mypy_checks_the_arguments_and_results_of_tasks():
+def test_mypy_checks_the_arguments_and_results_of_tasks(tmp_path: Path):
     program = """
 import tiflow
 @tiflow.task(retries=1)
@@ -135,10 +135,11 @@ square.submit("text")  # type: ignore[arg-type]
 square.start("text")  # type: ignore[arg-type]
 wrong: str = square.options(retries=2).submit(1).result()  # type: ignore[assignment]
 """
-    argv = [sys.executable, "-m", "mypy", "--disable-error-code=empty-body", "--warn-unused-ignores", "-c", program]
+    (file := tmp_path / "program.py").write_text(program)
+    argv = [sys.executable, "-m", "mypy", "--disable-error-code=empty-body", "--warn-unused-ignores", file]
     done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
 
-    assert done.returncode == 0, done.stdout
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Client):

@@ -13,7 +13,7 @@ from msgspec import Raw, msgpack
 
 from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.packing import Source, file_source
-from tiflow.python.encoding import Pickled
+from tiflow.python.encoding import CALL, POSITION_BYTES
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import item_text
@@ -74,8 +74,10 @@ def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
 
 
 def _text(item: Raw) -> str:
-    if isinstance(value := msgpack.decode(item), msgpack.Ext):
-        return str(os.fspath(_PathLoader(io.BytesIO(Pickled.of(value).pickle)).load()))
+    value = msgpack.decode(item)
+    if isinstance(value, msgpack.Ext) and value.code == CALL:
+        (path,), _ = _PathLoader(io.BytesIO(value.data[POSITION_BYTES:])).load()
+        return str(os.fspath(path))
     return item_text(item)
 
 
