@@ -175,7 +175,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluste
 
 def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1)
-    job = HeldJob(cluster.client(), tmp_path, count=1, grace_s=600)
+    job = HeldJob(cluster.client(), tmp_path, count=1, grace=600)
 
     job.handle.cancel()
 
@@ -315,7 +315,7 @@ def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_ti
     new_cluster: NewCluster, tmp_path: Path
 ):
     cluster = new_cluster(master_config=LONG_LEASE, executor_config={"drain-timeout": "300ms"})
-    job = HeldJob(cluster.client(), tmp_path, count=2, grace_s=600)
+    job = HeldJob(cluster.client(), tmp_path, count=2, grace=600)
 
     assert cluster.kill(job.executor_of_first_task(), signal.SIGTERM) == 0
 
