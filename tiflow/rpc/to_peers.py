@@ -110,7 +110,10 @@ class Channels:
         return await asyncio.to_thread(self._credentials.explain, address, details) or details
 
     async def close(self) -> None:
-        for channel in (*self._old, *self._channels.values()):
+        """Close all channels. A later call opens a new one, because a stopping server may still serve a request."""
+        channels = (*self._old, *self._channels.values())
+        self._old, self._channels = {}, {}
+        for channel in channels:
             await channel.close()
 
     def _channel(self, address: str, *, to_master: bool = True) -> grpc.aio.Channel:

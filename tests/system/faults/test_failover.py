@@ -440,6 +440,6 @@ def test_masters_are_restarted_one_by_one_under_load(new_cluster: NewCluster):
         cluster.wait_leader()
 
     results = list(job.results(details=True))
-    assert [result.value for result in results] == [None] * 500
+    assert [result.state for result in results] == ["succeeded"] * 500
     assert {result.attempt for result in results} == {1}
     assert all("Traceback" not in cluster.log(name) for name in cluster.masters)

@@ -125,7 +125,7 @@ def test_secrets_commands_and_jobs_follow_a_job(
     command = ["sh", "-c", 'echo "$TIFLOW_EVENT" > "$0"', tmp_path / "event.json"]
     stuck = client.command(["true"], selectors=["gpu"], expires=0.01, on_failure=command)
 
-    assert [result.group for result in first.results(details=True)] == ["main"]
+    assert [(result.group, result.state) for result in first.results(details=True)] == [("main", "succeeded")]
     second = client.job(first.info().follow_up.id)
     assert [result.strip() for result in second.results()] == ["sent with the first job: Job first has finished"]
     eventually(lambda: second.info().follow_up.state == "succeeded")
