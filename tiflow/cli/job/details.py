@@ -59,8 +59,8 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
 
 
 def _describe(id: str) -> JobDescription:
-    from tiflow.spec.masking import masked, masked_config
     from tiflow.spec.update import master_of
+    from tiflow.views.masking import masked, masked_config
 
     spec = connect().job(id).info(spec=True).spec
     assert spec is not None
@@ -107,9 +107,9 @@ def _show_job(info: "JobDetails") -> None:
         _show_groups(info)
     _show_conditions(info)
     _show_checkpoints(info)
-    if info.failed:
+    if info.failed and not (info.durable or info.long_running):
         echo()
-        print_errors(info, err=False)
+    print_errors(info, err=False)
 
 
 def print_errors(info: "JobDetails", *, err: bool) -> None:
