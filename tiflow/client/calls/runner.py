@@ -36,6 +36,7 @@ from tiflow.spec.validate import check_job
 CLIENT_TTL_S = 30.0
 QUEUES_MAX = 32  #: queues of one sender that accept calls; each has a job and two threads
 LABEL_CHARS_MAX = 60
+CLOSED = "the connection to the cluster is closed; call tiflow.connect() again"
 
 
 @dataclass(eq=False)
@@ -65,6 +66,7 @@ class ClusterRunner:
         self._queues: list[Queue] = []  #: of all senders, until they have ended
         self._gates: WeakValueDictionary[object, Gate] = WeakValueDictionary()  #: by function
         self._refusal = ""
+        self._is_closing = False
 
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return function.run_here(*args, **kwargs)
@@ -148,6 +150,8 @@ class ClusterRunner:
             raise type(sender.refusal)(*sender.refusal.args)
         if self._refusal:
             raise FailedPrecondition(self._refusal)
+        if self._is_closing and sender is not self.sender:  # as after `shutdown`; joblib would submit without end
+            raise FailedPrecondition(CLOSED)
 
     def _queue_for(self, sender: Sender, name: str, options: dict[str, Any]) -> Queue:
         key = repr(sorted(options.items()))
@@ -174,7 +178,7 @@ class ClusterRunner:
                     print(line, file=sys.stderr)
         finally:
             with self.context.lock:
-                self._refusal = "the connection to the cluster is closed; call tiflow.connect() again"
+                self._refusal = CLOSED
             for queue in self._queues:
                 queue.abort()
         if fetch:
@@ -189,7 +193,8 @@ class ClusterRunner:
                 future.fetch_deferred()
 
     def _wait(self) -> None:
-        """Wait for all calls, also for those that their callbacks submit."""
+        """Wait for all calls, also for those that their callbacks submit. Executors accept no more calls."""
+        self._is_closing = True
         while queues := [queue for queue in self._queues if not queue.has_ended()]:
             for queue in queues:
                 queue.close()
