@@ -14,6 +14,7 @@ from tiflow.rpc import api
 from tiflow.rpc.race import race
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
+from tiflow.spec.model import TIMEOUT_MS_MAX
 from tiflow.spec.options import Duration
 from tiflow.views.alerts import alerts_of
 from tiflow.views.attempts import PlacedTask
@@ -122,7 +123,7 @@ class Admin:
         Raises:
             NotFound: The executor does not exist.
         """
-        deadline_ms = None if deadline is None else duration_ms(deadline, "deadline", 0, 1 << 53)
+        deadline_ms = None if deadline is None else duration_ms(deadline, "deadline", 0, TIMEOUT_MS_MAX)
         return self._masters.call(api.DrainExecutor(name=name, deadline_ms=deadline_ms))
 
     def undrain(self, name: str) -> ExecutorInfo:
