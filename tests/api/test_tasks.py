@@ -326,7 +326,7 @@ with tiflow.connect({cluster.master_addrs!r}):
             gate.touch()
         while b"hello" not in shown:
             shown += screen.read(1_000)
-        assert b"\r\x1b[Kinvert[1] hello" in shown
+        assert b"\x1b[2Kinvert[1] hello" in shown, "the bar is erased first"
         assert process.wait(LONG_S) == 0
 
 
