@@ -30,6 +30,7 @@ def install() -> None:
 
     State.commit = commit_and_fill
     prune.JOBS_KEPT_MAX = prune.ENDED_KEPT_MAX = 3 * COPIES
+    prune.memory_quota = lambda state, name: 1 << 60  # otherwise the ended copies move to the archive at once
 
 
 def _copy(state: State, id: str) -> None:
