@@ -121,6 +121,7 @@ class State:
         uid = uid or self.revision
         values: dict[str, object] = {
             "state": "waiting",
+            "type": "command",
             "info": b"info",
             "spec": b"\x00spec\xff",
             "priority": 50,
