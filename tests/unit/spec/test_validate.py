@@ -9,9 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
+from tiflow.errors import InvalidArgument
 from tiflow.rpc.api import SubmitJob, decode_request, encode
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import (
     MEMBER_RETRY,
     After,
@@ -204,8 +206,8 @@ def of(**changes: object) -> JobSpec:
             of(selectors=(Selector("a", "regex", ("(",)),)),
             "selectors: the regex '(' does not compile (RE2): missing )",
         ),
-        (of(retry=RetryPolicy(attempts=-1)), "retry.attempts = -1: must be between 1 and 600"),
-        (of(retry=RetryPolicy(backoff_s=-1)), "retry.backoff_s = -1: must be between 0 and 3600"),
+        (of(retry=RetryPolicy(attempts=-1)), "retry.attempts = -1: must be between 1 and 1000000"),
+        (of(retry=RetryPolicy(backoff_s=-1)), "retry.backoff_s = -1: must be between 0 and 2592000"),
         (of(retry=RetryPolicy(retry_on=("E",))), "only Python functions raise exceptions"),
         (of(retry=RetryPolicy(attempts=2.5)), "retry.attempts = 2.5: must be a whole number"),  # type: ignore[arg-type]
         (of(resources={"gpu": 0}), "resources.gpu = 0: must be between 1 and 9007199254740992"),
@@ -213,12 +215,12 @@ def of(**changes: object) -> JobSpec:
         (of(resources={f"r{i}": 1 for i in range(33)}), "resources: must have 0 to 32 entries, got 33"),
         (of(placement=PlacementPolicy("x")), 'placement.strategy = "x": must be one of spread, binpack'),
         (of(limits=Limits(open_files=3)), "limits.open_files = 3: must be between 16 and 1048576"),
-        (of(timeout_ms=-1_500), "timeout_s = -1.5: must be between 0 and 2592000"),
+        (of(timeout_ms=-1_500), "timeout_ms = -1500: must be between 0 and 2592000000"),
         (of(directory=Path("/")), 'directory = "/": must be a string, not PosixPath'),
-        (of(grace_ms=3_600_001), "grace_s = 3600.001: must be between 0 and 3600"),
+        (of(grace_ms=3_600_001), "grace_ms = 3600001: must be between 0 and 3600000"),
         (
             of(items=items_encode(["x" * 10_000] * 500), count=500),
-            "at most 4194304 bytes, got 5001579; put the items into files",
+            "at most 4194304 bytes, got 5001581; put the items into files",
         ),
     ],
 )
@@ -231,17 +233,20 @@ def test_an_error_contains_the_field_its_value_and_the_rule(job: JobSpec, messag
 
 
 def test_an_error_about_a_job_file_uses_its_keys_and_units():
-    two = (GROUP, replace(GROUP, name="b", limits=Limits(memory_bytes=1 << 20)))
-    for job, message in (
-        (of(timeout_ms=31 * 86_400_000), 'timeout = "744h": must be between 0ms and 720h'),
-        (of(retry=RetryPolicy(backoff_multiplier=0.5)), "backoff-multiplier = 0.5: must be between 1 and 10"),
-        (of(retry=RetryPolicy(retry_on=("E",))), "only Python functions raise exceptions"),
-        (JobSpec("j", two), 'group[1].limits.memory = "1MiB": must be between 16MiB and 1024TiB'),
+    true = {"argv": ["true"]}
+    two = [true, {**true, "name": "b", "ulimits": {"memory": "1MiB"}}]
+    for tree, message in (
+        ({**true, "timeout": "744h"}, 'timeout = "744h": must be between 1ms and 720h'),
+        ({**true, "backoff-max": "744h"}, 'backoff-max = "744h": must be between 0ms and 720h'),
+        ({"group": two}, 'group[1].ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
     ):
-        with pytest.raises(InvalidField) as refusal:
-            check_job(job)
-        assert message in str(refusal.value.in_file("job.toml"))
-        assert str(refusal.value.in_file("job.toml")).startswith("job.toml: ")
+        with pytest.raises(InvalidArgument) as refusal:
+            parse_job(tree, "job.toml", None)
+        assert str(refusal.value) == f"job.toml: {message}"
+
+    with pytest.raises(InvalidField) as invalid:
+        check_job(JobSpec("j", (GROUP, replace(GROUP, name="b", retry=RetryPolicy(retry_on=("E",))))))
+    assert str(invalid.value.in_file("job.toml")).startswith('job.toml: group[1].retry-on = "E": must be an exit')
 
 
 def test_a_retry_policy_takes_missing_fields_from_another():
