@@ -46,7 +46,7 @@ PLANTS = {
             ),
         ),
         changes={"pass_time": 0.1},
-        seeds=(2, 12),
+        seeds=(0,),
     ),
     "any-does-not-wake": Plant(
         (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
@@ -79,7 +79,7 @@ PLANTS = {
     "signals-not-unarchived": Plant(
         (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),
         changes=_RETRIES | {"archive": 0.1, "signal": 0.05},
-        seeds=(0, 15),
+        seeds=(1,),
     ),
     "snapshot-without-signals": Plant(
         (Edit(snapshot, "_load_signals", "state.steps.write_signal(uid, signal)", "pass"),),
@@ -108,13 +108,13 @@ PLANTS = {
         seeds=(0,),
     ),
     "rebuild-drops-keys": Plant(
-        (Edit(takeover, "restore_command", "key=row.job_key", "key=row.id"),), changes=_REBUILDS, seeds=(0,)
+        (Edit(takeover, "restore_command", "key=row.job_key", "key=row.id"),), changes=_REBUILDS, seeds=(1,)
     ),
     "child-not-adopted": Plant(
         (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(2,)
     ),
     "fence-from-attempt": Plant(
-        (Edit(perform, "perform", "attempt.fence", "attempt.number"),), changes=_RESTORES, seeds=(0,)
+        (Edit(perform, "perform", "attempt.fence", "attempt.number"),), changes=_RESTORES, seeds=(1,)
     ),
     "fence-without-clock": Plant(
         (Edit(tasks, "place_tasks", "command.first_id", "0"),), changes=_RESTORES, seeds=(0,)

@@ -151,10 +151,12 @@ def test_a_final_failure_is_not_retried(cluster):
 def test_the_backoff_grows_by_the_multiplier_up_to_its_maximum_with_a_jitter_of_ten_percent():
     policy = RetryPolicy(backoff_s=1, backoff_multiplier=2, backoff_max_s=5)
 
-    for failures, expected in ((1, 1_000), (2, 2_000), (3, 4_000), (4, 5_000), (500, 5_000)):
+    for failures, expected in ((1, 1_000), (2, 2_000), (3, 4_000)):
         waits = [backoff_ms(policy, 7, index, failures, failures) for index in range(200)]
-        assert expected * 0.9 <= min(waits) < expected * 0.95
-        assert expected * 1.05 < max(waits) <= expected * 1.1
+        assert expected <= min(waits) < expected * 1.02
+        assert expected * 1.08 < max(waits) <= expected * 1.1
+    for failures in (4, 500):
+        assert {backoff_ms(policy, 7, index, failures, failures) for index in range(200)} == {5_000}
 
 
 def test_a_returned_task_has_no_failures_and_no_losses(cluster):
