@@ -97,7 +97,7 @@ def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_
     assert recent.stdout == "early\nbetween\n"
     assert nothing.stdout == ""
     assert followed.stdout == "early\nbetween\nlate\n"
-    assert cluster.cli("job", "logs", job.id, "--since", "10").returncode == 2
+    assert cluster.cli("job", "logs", job.id, "--since", "soon").returncode == 2
 
 
 def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small_disk: Path, new_cluster: NewCluster):
