@@ -42,6 +42,10 @@ class Store:
         #: They keep their blobs until the leader has seen the steps. Beyond this task, they would only fill the quota
         self._uploads: list[object] = []
 
+    def close(self) -> None:
+        """Release the uploads. An idle worker process would not collect the cycles that refer to this object."""
+        self._uploads.clear()
+
     def keep(self, data: bytes) -> Data:
         """Return the data if it fits into the log, and otherwise its blob."""
         return data if len(data) <= INLINE_BYTES_MAX else self._with_retries(partial(self._upload, data))

@@ -5,6 +5,7 @@ import json
 import os
 import pickle
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 from msgspec import convert
@@ -32,7 +33,8 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
     except ValueError as error:
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
     run = _run_step if arguments.step else _run_job
-    return run(process, attempt, function, arguments, Store(process, attempt))
+    with closing(Store(process, attempt)) as store:
+        return run(process, attempt, function, arguments, store)
 
 
 def _run_job(

@@ -96,7 +96,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
         return bytes(2 * size)
 
     with tiflow.connect():
-        order.options(id="order").start()
+        order.options(id="order", keep="30d").start()
     assert client.job("order").wait(timeout=LONG_S).state == "failed"
     other = start_map(client, len, [DATA]).id
     eventually(lambda: client.admin.cluster_status().archived == 2, LONG_S)
