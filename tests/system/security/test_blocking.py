@@ -28,8 +28,8 @@ def test_own_uids_are_not_reused_and_cannot_splice_into_their_output():
         os.chmod(directory, 0o755)
         cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))
         client = cluster.client()
-        uids = client.command(["id", "-u"], count=3, result="stdout").results(details=True)
+        uids = client.command(["id", "-u"], count=3, result="stdout").results()
         (spliced,) = start_map(client, "builtins:exec", [SPLICE], retries=0).results(details=True)
 
-        assert len({one.value for one in uids}) == 3
+        assert len(set(uids)) == 3
         assert f"errno {errno.EINVAL}" in spliced.error
