@@ -192,7 +192,7 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
         filter(re.compile(allowed).fullmatch, PATHS)
     )
     with pytest.raises(tiflow.errors.PermissionDenied):
-        task.cancel(theirs.id)
+        task.job(theirs.id, uid=theirs.uid).cancel()
     for forged in (task_token(b"x" * 32, placement, start, stop), f"tt_{placement + 1:016x}{token[19:]}"):
         assert is_refused(callers.client(forged))
     theirs.cancel()
@@ -211,7 +211,8 @@ def test_tasks_of_all_kinds_submit_to_their_own_project(callers: Callers):
 
     def nested(_: object) -> tuple[str, int]:
         with tiflow.connect() as client, client.executor(id="inner") as pool:
-            return client.job("inner").info().project, len(pool.submit(bytes, 1_000).result())
+            size = len(pool.submit(bytes, 1_000).result())
+            return client.job("inner").info().project, size
 
     assert next(submitter.command([sys.executable, "-c", code], result="stdout").results()) == "red"
     assert tuple(start(submitter, nested, None).result()) == ("red", 1_000)

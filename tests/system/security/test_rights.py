@@ -216,7 +216,10 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     assert [project.name for project in viewer.projects.list()] == ["green"]
     for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
         assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request
-    for read in (tiflow.Client.overview, lambda client: list(client.admin.cluster_events(tail=10_000))):
+    for read in (
+        lambda client: client.admin.overview(),
+        lambda client: list(client.admin.cluster_events(tail=10_000)),
+    ):
         assert ["hidden" in repr(read(one)) for one in (admin, viewer)] == [True, False], read
     inputs = (
         api.GetJob(first.id, True),
@@ -275,9 +278,9 @@ def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Caller
     spec = replace(spec_of(admin.job(first.id)), project="red")
 
     with pytest.raises(tiflow.NotFound):
-        thief.submit(spec, from_job="first")
+        thief.start(spec, from_job="first")
     with pytest.raises(tiflow.errors.PermissionDenied):
-        thief.submit(spec, from_job="blue:first")
+        thief.start(spec, from_job="blue:first")
     assert admin.start(replace(spec, id="second", project="blue"), from_job="first").id == "blue:second"
 
 

@@ -75,12 +75,12 @@ def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects:
     with pytest.raises(tiflow.NotFound):
         admin.job("order-42").info()
     with pytest.raises(tiflow.errors.InvalidArgument, match="write PROJECT:order-42"):
-        tenant(*projects).get("order-42")
+        tenant(*projects).job("order-42")
     with pytest.raises(tiflow.errors.InvalidArgument, match="names another project"):
         admin.command(["true"], id=f"{projects[0]}:new", project=projects[1])
     first, second = clients.values()
-    first.delete("order-42")
-    assert second.get("order-42").state == "succeeded"
+    first.job("order-42").delete()
+    assert second.job("order-42").info().state == "succeeded"
 
 
 def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tuple[str, str], tenant: Tenant):
@@ -89,13 +89,13 @@ def test_an_error_does_not_tell_whether_another_project_has_an_id(projects: tupl
     victim.command(["true"], id="taken", selectors=["never"])
     victim.schedules.create("taken", SPEC, "@yearly")
     calls: list[Callable[[str], object]] = [
-        spy.get,
-        spy.delete,
-        spy.clone,
-        spy.start,
+        spy.job,
+        lambda id: spy.job(id, uid=0).delete(),
+        lambda id: spy.start(from_job=id),
+        lambda id: spy.function(id).start(),
         spy.schedules.trigger,
         lambda id: spy.job(id, uid=own.uid).cancel(),
-        lambda id: spy.job(id).signal("go"),
+        lambda id: spy.job(id, uid=0).signal("go"),
         lambda id: spy.start(SPEC, from_job=id),
     ]
 
@@ -194,11 +194,11 @@ def test_a_new_project_inherits_nothing_from_a_deleted_one(
     assert not [token for token in admin.tokens.list() if name in token.projects]
     assert [secret.name for secret in admin.secrets.list()] == [f"{other}/db"]
     new = tenant(name)
-    assert (list(new.list()), new.schedules.list()) == ([], ())
+    assert (list(new.jobs()), new.schedules.list()) == ([], ())
     assert not [event for event in new.admin.cluster_events(tail=10_000) if event.project]
     for id in ("archived", "waiting"):
         new.command(["true"], id=id, selectors=["never"])
-    assert [both.get("archived").state, both.schedules.get("nightly").project] == ["succeeded", other]
+    assert [both.job("archived").info().state, both.schedules.get("nightly").project] == ["succeeded", other]
     blobs = api.FindBlobs(name, tuple(value._package.blobs()))
     eventually(lambda: not any(new._masters.call(blobs).holders), within_s=60)
 
