@@ -241,9 +241,17 @@ def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
     group = GroupSpec("w", work, items=(b"\x91\x80",), retry=retry, selectors=(advertised("odd"),))
     rogue.channel.unary_unary(api.path(api.StartWorkers))(api.encode_request(api.StartWorkers(job.uid, 1, group)))
     eventually(lambda: "w" in rogue.assigned)
-    rogue.send(report=pb.Report(placement=rogue.assigned["w"].placement, status=b"\xc1"))
-    rogue.end("w", "succeeded", results=b"\xc1")
-    eventually(lambda: worker(job).state in ("succeeded", "failed"))
+    answered = set()
+
+    def has_ended() -> bool:  # the first faults of executors do not count, so the worker is placed again
+        placement = rogue.assigned["w"].placement
+        if placement not in answered:
+            answered.add(placement)
+            rogue.send(report=pb.Report(placement=placement, status=b"\xc1"))
+            rogue.end("w", "succeeded", results=b"\xc1")
+        return worker(job).state in ("succeeded", "failed")
+
+    eventually(has_ended)
     return job
 
 
