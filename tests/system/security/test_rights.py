@@ -374,5 +374,7 @@ def about(kind: Any, objects: dict[str, Any]) -> bytes:
         return b""
     if kind is api.ReadExecutor:
         return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
+    if kind is api.AddGroups:
+        own["groups"] = (GROUP,)
     examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP}
     return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))
