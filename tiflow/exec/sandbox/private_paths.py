@@ -60,9 +60,12 @@ def add(paths: Iterable[str]) -> list[str]:
     boxes_and_needed = [*other_data_dirs, *needed_by_tasks(os.path.expanduser("~"))]
     exposed = [path for path in real if contains_any(path, boxes_and_needed)]
     hidden = [path for path in real if path not in exposed]
-    for pid in _marked_namespaces():
-        if not _cover_in(pid, hidden) and os.path.exists(f"/proc/{pid}/root"):
-            return real
+    for pids in _marked_namespaces():
+        for pid in pids:  # a process may end meanwhile, while others stay in its namespace
+            if _cover_in(pid, hidden):
+                break
+            if os.path.exists(f"/proc/{pid}/root"):
+                return real
     return exposed
 
 
@@ -134,15 +137,15 @@ def _write(paths: Iterable[str]) -> None:
         os.close(fd)
 
 
-def _marked_namespaces() -> Iterable[str]:
-    """Return the pid of one process in each mount namespace of a task."""
+def _marked_namespaces() -> Iterable[list[str]]:
+    """Return the pids of the processes in each mount namespace of a task."""
     marker, own = os.path.realpath(config_dir()), os.readlink("/proc/self/ns/mnt")
-    pids = {}
+    pids: dict[str, list[str]] = {}
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError):  # it has ended, or belongs to another user
             namespace = os.readlink(f"/proc/{pid}/ns/mnt")
-            if namespace != own and namespace not in pids and namespaces.is_cover(f"/proc/{pid}/root{marker}"):
-                pids[namespace] = pid
+            if namespace != own and namespaces.is_cover(f"/proc/{pid}/root{marker}"):
+                pids.setdefault(namespace, []).append(pid)
     return pids.values()
 
 
