@@ -57,8 +57,8 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
         """
     )
     assert next(client.start(tiflow.load_job(file)).results()).strip() == PASSWORD[::-1]
-    assert start(client, backwards, None, **ONCE).result() == PASSWORD[::-1]
-    with client.executor(**ONCE) as pool:
+    assert start(client, backwards, None, keep_warm=0, **ONCE).result() == PASSWORD[::-1]
+    with client.executor(keep_warm=0, **ONCE) as pool:
         assert pool.submit(backwards, None).result() == PASSWORD[::-1]
         assert (
             repr(pool.submit(careless, None).exception()) == "ValueError('cannot connect with [secret payroll/db]')"
@@ -68,7 +68,7 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
     eventually(lambda: sum(f"DB={PASSWORD}".encode() in environ(pid) for pid in cluster._left_behind()) == 2)
     long.cancel()
     for job in (
-        start_map(client, careless, [0], **ONCE),
+        start_map(client, careless, [0], keep_warm=0, **ONCE),
         client.command(["sh", "-c", "printf $DB >&2; false"], **ONCE),
     ):
         job.wait()
@@ -78,7 +78,9 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
     client.admin.raft_snapshot()
     (cluster.directory / "backup").write_bytes(b"".join(client.admin.backup()))
     assert not [path for path in cluster.directory.rglob("*") if PASSWORD.encode() in content(path)]
-    assert not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
+    eventually(
+        lambda: not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
+    )
 
 
 def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cluster):
@@ -214,7 +216,7 @@ def environ(pid: int) -> bytes:
 
 
 def is_guardian(pid: int) -> bool:
-    """Also true for worker processes, which are its forks. Those of ended jobs are gone."""
+    """Also true for worker processes, which are its forks. They keep their secrets for `keep_warm`."""
     return b"guardian" in content(Path(f"/proc/{pid}/cmdline"))
 
 
