@@ -140,10 +140,11 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     )
     ops.command(["true"], id="audited", **ONCE).wait()
     list(ops.job("payroll:audited").results())
+    viewed = viewer.job("payroll:audited")
     ops.job("payroll:audited").delete()
     for _ in range(50):
         with pytest.raises(tiflow.errors.PermissionDenied):
-            viewer.job("payroll:audited").cancel()
+            viewed.cancel()
 
     lines = [json.loads(line) for line in cluster.cli("audit", "--by=ops", "--json", check=True).stdout.splitlines()]
     assert list(dict.fromkeys(line["method"] for line in lines)) == ["SubmitJob", "WatchJob", "DeleteJob"]

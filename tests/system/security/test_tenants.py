@@ -158,8 +158,9 @@ def test_rest_and_the_hints_of_commands_name_the_right_job(
     monkeypatch.setenv("TIFLOW_PROJECT", name)
     client = cluster.client()
     assert [job.id for job in client.jobs(search="same")] == ["default:same", "same"]
-    with pytest.raises(tiflow.errors.FailedPrecondition, match="`tiflow job retry default:same`"):
-        client.job("default:same").retry()
+    long = client.start({"type": "fake"}, id="long", project="default", selectors=["never"])
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="`tiflow job update default:long FILE`"):
+        client.start({"type": "fake"}, project="default", from_job=long.id)
 
     (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nretries = 0\n')
     done = cluster.cli("job", "run", "fails.toml", "--id", "fails", "--project", name)
