@@ -46,12 +46,17 @@ class Client(Connection):
         print(client.command(["hostname"], result="stdout").result())
     """
 
+    projects: Projects  #: projects with their quotas; see `Projects`
+    tokens: Tokens  #: tokens of people and programs; see `Tokens`
+    secrets: Secrets  #: secrets of jobs; see `Secrets`
+    admin: Admin  #: masters, executors and the audit log; see `Admin`
+    schedules: Schedules  #: schedules, which start jobs at the times of a cron expression; see `Schedules`
+
     def _attach(self) -> None:
-        self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
-        self.tokens = Tokens(self._masters)  #: tokens of people and programs; see `Tokens`
-        self.secrets = Secrets(self._masters)  #: secrets of jobs; see `Secrets`
-        self.admin = Admin(self._masters)  #: masters, executors and the audit log; see `Admin`
-        #: schedules, which start jobs at the times of a cron expression; see `Schedules`
+        self.projects = Projects(self._masters)
+        self.tokens = Tokens(self._masters)
+        self.secrets = Secrets(self._masters)
+        self.admin = Admin(self._masters)
         self.schedules = Schedules(self)
 
     def _new_calls(self) -> "ClusterRunner":
