@@ -3,6 +3,7 @@
 import asyncio
 import concurrent.futures
 import functools
+import gc
 import importlib
 import os
 import socket
@@ -234,6 +235,37 @@ def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Clie
 
     assert [client.job(id).wait(timeout=LONG_S).state for id in (job.id, "canceled-child")] == ["canceled"] * 2
     assert names(log) == ["before"]
+
+
+@pytest.mark.tier(2)
+def test_a_wait_does_not_run_the_tasks_in_the_finally_block_of_a_generator(log: Path):
+    def pages(name, owner):
+        try:
+            yield
+        finally:
+            note(log, name)
+
+    def job():
+        plain, cycle = pages("plain", None), []
+        cycle.append(pages("cycle", cycle))
+        next(plain), next(cycle[0])
+        tiflow.sleep(0.5)
+        tiflow.task(gc.collect)()
+        note(log, "woken")
+        plain.close(), cycle[0].close()
+
+    result(job)
+    assert names(log) == ["woken", "plain", "cycle"]
+
+
+@pytest.mark.tier(2)
+def test_concurrency_holds_for_steps_with_different_options():
+    @tiflow.task(concurrency=1)
+    def span():
+        return time.time(), time.sleep(0.5) or time.time()
+
+    first, second = result(lambda: [span.options(timeout=LONG_S + more).submit() for more in range(2)])
+    assert first[1] <= second[0]
 
 
 def test_large_values_copies_async_tasks_and_limits():

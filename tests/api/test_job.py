@@ -102,6 +102,16 @@ async def test_results_are_read_without_blocking_the_loop(client: tiflow.Client)
 
 
 @pytest.mark.tier(2)
+async def test_a_canceled_wait_for_the_next_result_loses_no_result(client: tiflow.Client):
+    results = start_map(client, int, ["1", "2"]).results()
+    wait = asyncio.ensure_future(anext(results))
+    await asyncio.sleep(0)
+    wait.cancel()
+    await asyncio.wait([wait])
+    assert [value async for value in results] == [1, 2]
+
+
+@pytest.mark.tier(2)
 async def test_a_thousand_waits_need_no_thread_each(client: tiflow.Client):
     jobs = [client.command(["true"], selectors=NOWHERE) for _ in range(50)]
     threads = threading.active_count()

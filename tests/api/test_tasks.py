@@ -255,6 +255,25 @@ def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connecte
     assert future.result(LONG_S) is None
 
 
+@pytest.mark.tier(2)
+async def test_astart_does_not_borrow_the_connection_of_another_coroutine(cluster: Cluster, monkeypatch):
+    monkeypatch.setenv("TIFLOW_MASTER_ADDRS", cluster.master_addrs)
+    monkeypatch.setattr("tiflow.client.connect._automatic", {})
+    other = tiflow.Client(cluster.master_addrs)
+
+    async def other_tenant():
+        with other:
+            await asyncio.Event().wait()
+
+    request = asyncio.create_task(other_tenant())
+    await asyncio.sleep(0)
+    job = await add.astart(1, 2)
+    request.cancel()
+    await asyncio.wait([request])
+    with job._client as used:
+        assert used is not other
+
+
 def test_a_connection_ends_with_its_process_and_no_other(cluster: Cluster, tmp_path: Path):
     script = """
 import multiprocessing, os, pathlib, sys, time, tiflow

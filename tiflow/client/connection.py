@@ -27,6 +27,7 @@ from tiflow.client.contexts import Context
 from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
+from tiflow.python.runner import serves_coroutine
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
@@ -321,7 +322,7 @@ def current_connection() -> Connection | None:
     for entry in reversed(_own_stack.get()):
         if _is_usable(entry.connection):
             return entry.connection
-    is_in_coroutine = _is_in_coroutine()
+    is_in_coroutine = _is_in_coroutine() or serves_coroutine.get()
     for entry in reversed(_main_stack.copy()):
         is_private = entry.is_block and entry.is_of_coroutine and is_in_coroutine
         if _is_usable(entry.connection) and not is_private:

@@ -1,8 +1,10 @@
 """Reads the results of one job for `Job.result` and `Job.results`."""
 
 import threading
+import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from tiflow.base.startup import Deferred
@@ -103,37 +105,41 @@ class Results(Generic[T]):
     """The results of a job, as `Job.results` returns them. Read them with `for` or `async for`."""
 
     def __init__(self, reader: JobReader, items: Generator[T, None, None]) -> None:
-        self._reader = reader
         self._items = items
+        self._pending: Future[list[T]] | None = None  #: the next item, if a wait for it was canceled
+        self._abandon = weakref.finalize(self, setattr, reader, "is_abandoned", True)
+        self._abandon.atexit = False
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> T:
+        pending, self._pending = self._pending, None
+        if pending is not None:
+            return next(iter(pending.result()))
         return next(self._items)
 
     def close(self) -> None:
         """Stop reading. The job keeps running."""
-        self._items.close()
+        self._abandon()
+        if self._pending is None:  # otherwise a thread is reading
+            self._items.close()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
-        future: Future[list[T]] = Future()
-        # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
-        threading.Thread(target=resolve, args=([future], self._next), name="tiflow-results", daemon=True).start()
+        future, self._pending = self._pending, None
+        if future is None:
+            future, first = Future(), islice(self._items, 1)
+            # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
+            arguments = [future], lambda: list(first)
+            threading.Thread(target=resolve, args=arguments, name="tiflow-results", daemon=True).start()
         try:
             found = await future
         except asyncio.CancelledError:
-            self._reader.is_abandoned = True
+            self._pending = future
             raise
         if not found:
             raise StopAsyncIteration
         return found[0]
-
-    def _next(self) -> list[T]:
-        """Return the next item in a list; [] at the end."""
-        for item in self._items:
-            return [item]
-        return []

@@ -219,6 +219,21 @@ class Runner(Protocol):
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
 
 
+#: whether this thread works for a coroutine, and so must choose the connection that the coroutine would choose
+serves_coroutine: ContextVar[bool] = ContextVar("serves_coroutine", default=False)
+
+
+async def start_in_thread(start: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call a method `start` without blocking the event loop."""
+    import asyncio  # most worker processes never need it
+
+    def call() -> Any:
+        serves_coroutine.set(True)  # in the thread's copy of the context
+        return start(*args, **kwargs)
+
+    return await asyncio.to_thread(call)
+
+
 def replay_runner() -> Runner | None:
     """Return the replay if the caller is the function of a workflow. Raises RuntimeError in a thread that the
     function has started, whose calls would not be recorded."""

@@ -1,9 +1,11 @@
 """What a worker process calls for a task of a workflow."""
 
+import gc
 import inspect
 import json
 import os
 import pickle
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -39,6 +41,7 @@ def _run_job(
     process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
 ) -> bytes:
     process.unwinds = False
+    promotions = _promotions()
     try:
         replay = Replay(process, attempt, store)
         job_id = os.environ.get("TIFLOW_JOB_ID", "")
@@ -60,9 +63,26 @@ def _run_job(
         if item.is_child:  # its parent takes the outcome from this step
             replay.record_end(lambda: store.success(result))
         return result
+    except running.Leaving as leaving:
+        _finalize_locals(leaving, has_old_objects=promotions != _promotions())
+        raise
     finally:
         workflow_runner.set(None)
         running.current, process.unwinds = None, True
+
+
+def _promotions() -> int:
+    """Count the garbage collections that have moved objects to the oldest generation."""
+    return sum(generation["collections"] for generation in gc.get_stats()[1:])
+
+
+def _finalize_locals(error: BaseException | None, *, has_old_objects: bool) -> None:
+    """Close the generators of an unwound function while their `finally` blocks cannot take steps. Later, the tasks
+    that these blocks call would run unrecorded, or as steps of another workflow."""
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__
+    gc.collect(2 if has_old_objects else 1)  # a full collection takes longer than a short replay
 
 
 def _takes_argument(function: Callable[..., Any]) -> bool:

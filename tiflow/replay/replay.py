@@ -60,7 +60,7 @@ class Replay:
         self._waiter = Waiter(self.ledger, store, self.flush)
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
-        self._limited: dict[object, list[int]] = {}  #: the calls with `concurrency`, by function and options
+        self._limited: dict[object, list[int]] = {}  #: the calls with `concurrency`, by name of the function
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
     # ---- calls of tasks
@@ -131,7 +131,7 @@ class Replay:
         spec = self._next(CALL, task, args, kwargs)
         before: tuple[int, ...] = ()
         if most := options.get("concurrency"):
-            earlier = self._limited.setdefault((function, repr(options)), [])
+            earlier = self._limited.setdefault((task.__module__, task.__qualname__), [])
             before = (earlier[-most],) if len(earlier) >= most else ()
             earlier.append(spec.number)
         if (known := self.ledger.steps.get(spec.number)) is not None:

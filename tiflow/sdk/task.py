@@ -7,7 +7,7 @@ from concurrent import futures as standard
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tiflow.python.future import Future
-from tiflow.python.runner import Function, Runner, replay_runner
+from tiflow.python.runner import Function, Runner, replay_runner, start_in_thread
 from tiflow.sdk.current import call_locally
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import TASK, Options, check_options
@@ -97,9 +97,7 @@ class Task(Function, Generic[P, R]):
     async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]": ...
     async def astart(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, without blocking the event loop."""
-        import asyncio  # most worker processes never need it
-
-        return await asyncio.to_thread(self.start, *args, **kwargs)  # connecting may block, too
+        return await start_in_thread(self.start, args, kwargs)  # connecting may block, too
 
     @overload
     def start_map(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, over
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
-from tiflow.python.runner import Function, replay_runner, wait_ms
+from tiflow.python.runner import Function, replay_runner, start_in_thread, wait_ms
 from tiflow.spec.options import DEPLOY, Options, check_options
 from tiflow.spec.steps import check_signal_name
 
@@ -53,9 +53,8 @@ class Workflow(Function, Generic[P, T]):
 
     async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Like `start`, without blocking the event loop."""
-        import asyncio  # most worker processes never need it
-
-        return await asyncio.to_thread(self.start, *args, **kwargs)
+        job: Job[T] = await start_in_thread(self.start, args, kwargs)
+        return job
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> "Future[T]":
         """In another workflow, start this workflow as a child, and return its future.
