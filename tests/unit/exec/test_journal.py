@@ -74,9 +74,10 @@ def test_a_torn_or_damaged_tail_is_ignored(tmp_path):
 
     for length in range(len(data) + 1):
         for tail in (b"", b"\0" * 9, b"\xff" * 9):
-            path.write_bytes(data[:length] + tail)
+            damaged = data[:length] + tail
+            path.write_bytes(damaged)
             hello, batches = journal.read(str(path))
-            whole = sum(size <= length for size in sizes)
+            whole = sum(damaged[:size] == data[:size] for size in sizes)  # a record may end with zeros
             assert (hello == HELLO) == (whole > 0)
             assert ends(batches) == {(1, index) for index in range(whole - 1)}
 
