@@ -164,7 +164,7 @@ def test_rest_and_the_hints_of_commands_name_the_right_job(
 
     (cluster.directory / "fails.toml").write_text('argv = ["sh", "-c", "echo mine; false"]\nretries = 0\n')
     done = cluster.cli("job", "run", "fails.toml", "--id", "fails", "--project", name)
-    hint = re.search("`tiflow (job logs .*?)`", done.stdout + done.stderr)
+    hint = re.search("tiflow (job logs .*)", done.stdout + done.stderr)
     assert hint
     assert "mine" in cluster.cli(*hint[1].split(), check=True).stdout
 
