@@ -86,7 +86,7 @@ def read_everything(client: tiflow.Client, name: str) -> None:
     argv = ["sh", "-c", "seq 500 | tee out"]
     client.command(argv, id=name, selectors=[name], outputs=["out"]).wait()
     # the result of a single task would be in the log of the masters
-    batch = client.command(argv, id=f"{name}-batch", count=2, selectors=[name], result="stdout")
+    batch = client.command(["seq", "500"], id=f"{name}-batch", count=2, selectors=[name], result="stdout")
     assert [result.strip() for result in batch.results()] == [NUMBERS.strip()] * 2
     assert b"".join(chunk.data for chunk in client.job(name).logs(0)).decode() == NUMBERS
     assert [b"".join(file.read()).decode() for file in client.job(name).files()] == [NUMBERS]
