@@ -18,6 +18,7 @@ from tiflow.client.shipping.refs import Ref
 from tiflow.client.submission import check_imported
 from tiflow.client.target import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES, choose
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import TIMEOUT_S
@@ -25,6 +26,7 @@ from tiflow.rpc.to_masters import TIMEOUT_S
 T = TypeVar("T")
 
 CONNECT_S = 1.0
+_IDENTITY = ("token", "cert_path", "key_path")
 
 _automatic: dict[object, Client] = {}  #: the client that a call has connected, by the task in which it did
 
@@ -82,7 +84,10 @@ def connect(
         raise InvalidArgument(f"local = True: starts a new cluster, so leave out {' and '.join(named)}")
     outer = current_connection()
     if outer is not None and address is None and context is None and not local:
-        named = outer._named | named
+        inherited = outer._named
+        if token or cert_path:  # the new identity replaces the whole old one
+            inherited = {key: value for key, value in inherited.items() if key not in _IDENTITY}
+        named = inherited | named
     cluster = None
     if local or (local is None and not (named or _is_configured() or _is_dev_running())):
         check_imported()
@@ -128,7 +133,10 @@ def current_client() -> Client:
     for earlier in _automatic.copy():
         if earlier != task or client is not None:
             _automatic.pop(earlier, None)
-    return _automatic.setdefault(task, Client())  # the first thread wins
+    client = _automatic.setdefault(task, Client())  # the first thread wins
+    if running.group is not None:  # a task ends like a script: it waits for its calls, unless it has failed
+        running.at_end_of_task.push(lambda _kind, error, _trace: client._close_after(error))
+    return client
 
 
 def put(value: T, *, project: str = "") -> Ref[T]:

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from contextvars import Context, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
@@ -68,6 +69,8 @@ group: GroupSpec | None = None  #: in a worker process: that of the current task
 #: in a worker process with `packages`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
+#: in a worker process: closes what the current task has opened, because the process outlives the task
+at_end_of_task = ExitStack()
 _context = Context()  #: see `keep_context`
 
 

@@ -11,3 +11,8 @@ def tree(depth: int) -> int:
         return 1
     with tiflow.connect(os.environ["TIFLOW_MASTER_ADDRS"]).executor() as pool:
         return 1 + sum(pool.map(tree, [depth - 1] * 2))
+
+
+def submit_and_leave(path: str) -> None:
+    """Submit a call that creates a directory, and do not wait for it."""
+    tiflow.task(os.mkdir).submit(path)

@@ -2,11 +2,13 @@
 
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.support.calls import start
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tests.support.work.nested import tree
+from tests.support.work.nested import submit_and_leave, tree
 
 LONG_S = 60 * SLOWDOWN
 
@@ -43,3 +45,12 @@ def test_commands_can_wait_for_jobs_like_calls(cluster: Cluster):
     for how in ("", "timeout=60"):
         job = client.command([sys.executable, "-c", script % how], count=2)
         assert job.wait(timeout=LONG_S).succeeded == 2
+
+
+def test_the_calls_that_a_task_submits_end_before_the_task(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    for name in ("first", "second"):
+        start(client, submit_and_leave, str(tmp_path / name)).result(LONG_S)
+
+        assert (tmp_path / name).is_dir()
+    assert [job.state for job in client.jobs(labels={"function": "mkdir"})] == ["succeeded"] * 2

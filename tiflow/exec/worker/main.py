@@ -478,7 +478,8 @@ class Worker:
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:
-                value = running.in_new_context(function, *arguments)
+                with running.at_end_of_task:
+                    value = running.in_new_context(function, *arguments)
             except SystemExit as error:
                 self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
                 if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
