@@ -17,6 +17,7 @@ from tiflow.master.api.job_list import list_jobs
 from tiflow.master.archive import mirror_source
 from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.checkpoints import ResolvedOwner
+from tiflow.meta.archive_file import Keep
 from tiflow.meta.tables import PROJECTION
 from tiflow.rpc import api
 from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJob, SubmitJob
@@ -123,7 +124,7 @@ async def test_no_job_expires_by_an_untrusted_clock_or_during_a_backup(master: M
 
 
 async def test_the_size_limit_counts_large_checkpoints(master: Master):
-    async with master.leading(in_archive_ms=1 << 40, archive_bytes_max=len(LARGE)) as archive:
+    async with master.leading(in_archive=Keep(1 << 40, 1 << 40), archive_bytes_max=len(LARGE)) as archive:
         large = finished(master.cluster, "large")
         await archive.checkpoints.put(ResolvedOwner(large.uid, "", 1), "key", LARGE)
         master.cluster.now_ms += 1
