@@ -7,9 +7,10 @@ from pathlib import Path
 
 import tiflow
 import tiflow_replicate
+from tiflow.errors import CLASSES
 from tiflow.web.panels import read_panels
 
-PUBLIC_MODULES = ("tiflow", "tiflow.cli.plugin", "tiflow.framework")
+PUBLIC_MODULES = ("tiflow", "tiflow.cli.plugin", "tiflow.framework", "tiflow.types")
 SOURCES = Path(tiflow_replicate.__file__).parent
 
 
@@ -27,6 +28,7 @@ def imports(directory: Path) -> set[tuple[str, str]]:
 
 def test_only_public_names_are_imported():
     public = {(module, name) for module in PUBLIC_MODULES for name in import_module(module).__all__}
+    public |= {("tiflow.errors", name) for name in CLASSES}
     used = {(module, name) for module, name in imports(SOURCES) if module.split(".")[0] == "tiflow"}
 
     assert used
