@@ -18,7 +18,7 @@ class Leaving(BaseException):
 
 
 class Process(Protocol):
-    """What a worker process does for the tasks of durable jobs."""
+    """What a worker process does for the tasks of workflows."""
 
     stopped: bool  #: whether the task was told to stop
     is_leaving: bool  #: whether `leave` was called; then the function must not begin another step
@@ -37,7 +37,7 @@ class Process(Protocol):
 
 
 class Attempt(NamedTuple):
-    """An attempt of a task of a durable job."""
+    """An attempt of a task of a workflow."""
 
     spec: GroupSpec
     number: int

@@ -126,7 +126,7 @@ class CloneJob(Request[JobInfo], frozen=True):
 
 
 class StartJob(Request[JobInfo], frozen=True):
-    """Submit the durable job of a schedule with other arguments. It is not one of the schedule's runs."""
+    """Submit the workflow of a schedule with other arguments. It is not one of the schedule's runs."""
 
     right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text

@@ -220,7 +220,7 @@ _GROWTH_STEPS_MAX = 1_000  #: with a multiplier near 1, the backoff grows no lon
 DEFAULT_RETRY = RetryPolicy(1, 1.0, 2.0, 300.0, 0.0)  #: for tasks and commands
 #: default for job masters and workers, which may run for years: a failure must not end them
 MEMBER_RETRY = RetryPolicy(0, 1.0, 2.0, 60.0, 60.0)
-#: for crashes of the function of a durable job. They are counted from 0 again after each step
+#: for crashes of the function of a workflow. They are counted from 0 again after each step
 DURABLE_RETRY = RetryPolicy(10, 0.1, 2.0, 10.0, 0.0)
 
 

@@ -1,4 +1,4 @@
-"""The steps of durable jobs, and the messages between their processes and the leader.
+"""The steps of workflows, and the messages between their processes and the leader.
 
 A step is something that the function of a job does once: a call of a task, another job, a sleep, or a wait for a
 signal. Steps are numbered from 1, in the order in which the function begins them.

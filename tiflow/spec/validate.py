@@ -331,9 +331,9 @@ def _check_durable(spec: JobSpec) -> None:
         return
     master = spec.groups[0]
     if len(spec.groups) > 1 or (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
-        raise InvalidField("groups", f"a durable job must have a single group, {MASTER_GROUP}, with one item")
+        raise InvalidField("groups", f"a workflow must have a single group, {MASTER_GROUP}, with one item")
     if not spec.open or spec.client_ttl_ms or spec.max_failures:
-        raise InvalidField("open", "must be true for a durable job, and client_ttl_ms and max_failures must be 0")
+        raise InvalidField("open", "must be true for a workflow, and client_ttl_ms and max_failures must be 0")
 
 
 def _check_sources(group: GroupSpec, groups: Mapping[str, GroupSpec], key: str) -> None:

@@ -1,4 +1,4 @@
-"""The routes for durable jobs."""
+"""The routes for workflows."""
 
 from contextlib import suppress
 from random import SystemRandom

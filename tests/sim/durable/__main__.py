@@ -1,4 +1,4 @@
-"""Run schedules of durable jobs, with the options of tests.sim.raft."""
+"""Run schedules of workflows, with the options of tests.sim.raft."""
 
 from tests.sim.raft.__main__ import main
 

@@ -1,4 +1,4 @@
-"""The properties of durable jobs, checked from what processes do and what the state records."""
+"""The properties of workflows, checked from what processes do and what the state records."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable

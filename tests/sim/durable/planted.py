@@ -1,4 +1,4 @@
-"""Planted bugs in durable jobs; see tests.sim.raft.planted."""
+"""Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
 from tiflow.master.archive import takeover

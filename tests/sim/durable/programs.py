@@ -1,4 +1,4 @@
-"""Random programs for durable jobs, and the job that interprets them.
+"""Random programs for workflows, and the job that interprets them.
 
 A program is a list of operations. All that the function has seen goes into the arguments of its next step, so a
 replay that sees anything else differs. The program also names each effect, by counting effects and children.

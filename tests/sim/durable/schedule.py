@@ -1,4 +1,4 @@
-"""Random schedules of durable jobs, each reproducible by its seed."""
+"""Random schedules of workflows, each reproducible by its seed."""
 
 import io
 import os

@@ -1,4 +1,4 @@
-"""Simulations of durable jobs with fixed seeds. `make sim` runs new ones."""
+"""Simulations of workflows with fixed seeds. `make sim` runs new ones."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Scripted recoveries of durable jobs, which random schedules rarely reach. `Model` checks keys and fences."""
+"""Scripted recoveries of workflows, which random schedules rarely reach. `Model` checks keys and fences."""
 
 from collections.abc import Iterator
 from random import Random

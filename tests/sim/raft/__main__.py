@@ -6,7 +6,7 @@
     python -m tests.sim.raft --planted                   each planted bug, until it is found five times
     python -m tests.sim.raft --planted no-fsync --seed 3 one schedule with the bug
     python -m tests.sim.storage 200                      the same options, for the archive and checkpoints
-    python -m tests.sim.durable 200                      the same options, for durable jobs
+    python -m tests.sim.durable 200                      the same options, for workflows
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""Durable jobs. Their steps append a line to a log, so that tests see how often each has run."""
+"""Workflows. Their steps append a line to a log, so that tests see how often each has run."""
 
 import os
 import random

@@ -1,4 +1,4 @@
-"""A durable job whose steps write their effects to a file, and return values that differ in each attempt."""
+"""A workflow whose steps write their effects to a file, and return values that differ in each attempt."""
 
 import json
 import os

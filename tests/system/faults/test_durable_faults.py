@@ -1,4 +1,4 @@
-"""Durable jobs while their processes, executors and the leader are killed. TIFLOW_FAULTS_S sets for how long."""
+"""Workflows while their processes, executors and the leader are killed. TIFLOW_FAULTS_S sets for how long."""
 
 import json
 import os

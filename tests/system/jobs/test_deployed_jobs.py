@@ -1,4 +1,4 @@
-"""Durable jobs as users deploy, start and inspect them: on the command line, in Python, and through REST."""
+"""Workflows as users deploy, start and inspect them: on the command line, in Python, and through REST."""
 
 import json
 import os

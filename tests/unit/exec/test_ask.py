@@ -1,4 +1,4 @@
-"""The function of a durable job must never see that its executor has died: it would undo its work."""
+"""The function of a workflow must never see that its executor has died: it would undo its work."""
 
 import socket
 import subprocess

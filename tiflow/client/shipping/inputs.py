@@ -76,7 +76,7 @@ def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
 def _text(item: Raw) -> str:
     value = msgpack.decode(item)
     if isinstance(value, msgpack.Ext) and value.code == CALL:
-        (path,), _ = _PathLoader(io.BytesIO(value.data[POSITION_BYTES:])).load()
+        (path,), _ = _PathLoader(io.BytesIO(bytes(value.data)[POSITION_BYTES:])).load()
         return str(os.fspath(path))
     return item_text(item)
 

@@ -24,7 +24,7 @@ from tiflow.spec.model import Python
 ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.sessions.session`
 
 NO_LEADER_S = 1.0
-NO_ROOM_S = 5.0  #: between two tries to prepare the tasks of a durable job
+NO_ROOM_S = 5.0  #: between two tries to prepare the tasks of a workflow
 
 log = structlog.get_logger()
 

@@ -12,7 +12,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     python              the driver of Python tasks
     worker_pool         forks, reuses and ends worker processes
     worker_process      the agent's end of one worker process: its socket, shared memory and output
-    step_calls          passes the requests of durable jobs to the leader
+    step_calls          passes the requests of workflows to the leader
     result_copies       brings a durable result to two machines before its task is reported
     output_files        collects the output files of tasks whose processes have exited
     thread_disk_limits  kills attempts that use too many threads or too much disk space

@@ -1,4 +1,4 @@
-"""Passes the requests of durable jobs from worker processes to the leader, and the replies back.
+"""Passes the requests of workflows from worker processes to the leader, and the replies back.
 
 The agent does not decode them. Each process has at most one request, which is sent again in each new session until it
 is answered. Requests wait briefly for each other, because a message and a commit cost more than the steps in them.

@@ -45,7 +45,7 @@ class WorkerProcess:
         self, context: ExecutorContext, token: str, on_ends: Callable[["WorkerProcess"], None], step_calls: StepCalls
     ) -> None:
         self._step_calls = step_calls
-        self._received = bytearray()  #: the beginning of a request of a durable job
+        self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: of its last request
         self._boxes = context.boxes
         self.box = context.boxes.take(token)

@@ -1,7 +1,7 @@
 """A worker process: it is forked from the guardian and runs batches of `python` tasks of one program.
 
 Batches arrive over a socket. The outcomes of tasks are written to memory that is shared with the agent, so that none
-is lost when a task crashes the process. A byte on the socket notifies the agent. Durable jobs also send their
+is lost when a task crashes the process. A byte on the socket notifies the agent. Workflows also send their
 requests to the leader through the socket, and read the replies.
 """
 
@@ -248,7 +248,7 @@ class Worker:
     def ask(self, request: bytes) -> bytes:
         """See `running.Process`."""
         if self._fd < 0:
-            raise RuntimeError("a child process of a durable job cannot take steps")
+            raise RuntimeError("a child process of a workflow cannot take steps")
         if self.is_leaving:
             self.leave()
         self._streams.flush()  # the process may not get any further

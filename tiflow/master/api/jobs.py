@@ -104,7 +104,9 @@ class JobService:
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
         _, job = await self._context.find(await self._context.read(), request.id)
         if job.spec.is_pool:
-            raise FailedPrecondition(f"job {job.id} is a pool, whose calls come from its program; run that again")
+            raise FailedPrecondition(
+                f"job {job.id} has the calls that a program has submitted; run that program again"
+            )
         self._context.leader.blobs.check_stored(job)
         spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
@@ -160,7 +162,7 @@ class JobService:
         info = job_info(state, job)
         groups = state.groups_of(job)
         error = info.error
-        # the error of the job master is sufficient, and a durable job may have handled those of its steps
+        # the error of the job master is sufficient, and a workflow may have handled those of its steps
         if not (job.spec.durable or (job.spec.framework and error)):
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
@@ -299,7 +301,7 @@ class JobService:
         return job_info(*await self._context.find(self._context.state, job.id, job.uid))
 
     async def _unarchive_with_children(self, job: Job) -> None:
-        """A retry of a durable job continues its children in the same command."""
+        """A retry of a workflow continues its children in the same command."""
         archive = self._context.archive
         if archive is None:
             return
@@ -392,7 +394,7 @@ class JobService:
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
         return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
 
-    # ---- durable jobs
+    # ---- workflows
 
     async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
         leader, uid = self._context.leader, request.uid

@@ -17,7 +17,7 @@ From the executors to the state:
     session_reader.py    reads the session, and passes most messages to the next four modules
     executor_leases.py   renews a lease for each heartbeat, and declares an executor lost when its lease expires
     task_reports.py      commits the starts and ends of tasks, and acknowledges them
-    steps.py             answers the processes of durable jobs
+    steps.py             answers the processes of workflows
     members.py           keeps the status of job masters and workers
 
 The other modules are small pieces of bookkeeping for these parts. A bug that one job triggers fails only that job

@@ -1,4 +1,4 @@
-"""Answers the processes of durable jobs, whose requests arrive in the sessions of their executors."""
+"""Answers the processes of workflows, whose requests arrive in the sessions of their executors."""
 
 import asyncio
 from collections import Counter
@@ -49,7 +49,7 @@ _encode = msgpack.Encoder().encode
 
 
 class StepRequests:
-    """Serves the requests of durable jobs during one term."""
+    """Serves the requests of workflows during one term."""
 
     def __init__(self, term: Term, watchers: Watchers, archive: Archive, waits: Waits) -> None:
         self._archive = archive

@@ -194,7 +194,7 @@ def _add_group(state: Tables, command: AddGroup) -> AddGroup:
     if isinstance(command.group.work, Framework):
         raise InvalidField("type", "only the job master of a framework job can start workers")
     if getattr(command.group.work, "durable", False):
-        raise InvalidField("durable", "only the function of a durable job can start steps")
+        raise InvalidField("durable", "only the function of a workflow can start steps")
     if command.group.secrets and (job := state.job_of(command.uid)) is not None:
         secrets_of(state, job.spec.project, command.group.secrets.values())
     return replace(command, spec_bytes=_check_added(command.group))
@@ -248,7 +248,7 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
         return replace(command, spec_bytes=_check_added(group))
     if child is not None:
         if not child.durable:
-            raise InvalidField("child", "must be a durable job")
+            raise InvalidField("child", "must be a workflow")
         _check_secrets(state, replace(child, project=project))
         return replace(command, spec_bytes=_check_new(child))
     return command

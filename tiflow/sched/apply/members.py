@@ -108,7 +108,7 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
 
 
 def end_with_master(draft: Draft, job: Job) -> Job:
-    """End a framework job or a durable job that is not closed if its job master has ended. Return the job."""
+    """End a framework job or a workflow that is not closed if its job master has ended. Return the job."""
     master = draft.group((job.uid, MASTER_GROUP))
     assert master is not None, f"job {job.id} has no job master"
     if master.succeeded:

@@ -1,4 +1,4 @@
-"""Continues a durable job that has failed or was canceled, together with its children.
+"""Continues a workflow that has failed or was canceled, together with its children.
 
 Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
 its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again. So

@@ -1,6 +1,6 @@
-"""Durable jobs: their steps begin and end, and wake the tasks that wait for them. Decision 46 has the reasons.
+"""Workflows: their steps begin and end, and wake the tasks that wait for them. Decision 46 has the reasons.
 
-A durable job is an open job whose job master runs the function. While that waits, its group is held, so it has no
+A workflow is an open job whose job master runs the function. While that waits, its group is held, so it has no
 placement. A call that runs elsewhere is a task of a further group, and can be placed when it gets a `Retry` row: when
 the steps that it needs have ended. Only a placed attempt can record anything, and the first outcome of a step stays.
 """

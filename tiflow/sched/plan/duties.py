@@ -60,13 +60,13 @@ def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Ite
 
 
 def due_timers(state: State, wall_ms: Millis) -> EndTimers | None:
-    """Return the command for the steps of durable jobs whose time is over; None: there are none."""
+    """Return the command for the steps of workflows whose time is over; None: there are none."""
     steps = tuple((uid, number) for at_ms, uid, number in state.steps.timers[:TIMERS_AT_ONCE] if at_ms <= wall_ms)
     return EndTimers(steps) if steps else None
 
 
 def due_wakes(state: State) -> WakeJobs | None:
-    """Return the command for the durable jobs that wait for room, as many as fit together; None: none fits."""
+    """Return the command for the workflows that wait for room, as many as fit together; None: none fits."""
     woken = []
     for project, uids in state.in_need.items():
         taken = Need()

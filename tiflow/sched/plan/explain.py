@@ -265,7 +265,7 @@ def _awaits_step(state: State, group: Group) -> bool:
 
 
 def _explain_step(state: State, group: Group) -> Explanation:
-    """Describe the step for which the first waiting task of a durable job waits."""
+    """Describe the step for which the first waiting task of a workflow waits."""
     steps = state.steps.of(group.uid)
     number, others = group.awaits, 0
     if group.steps:

@@ -17,7 +17,7 @@ class Use(IntEnum):
     NONE = 0
     SPARE = 1  #: work that has succeeded had the blob, and might be cloned or computed again
     RETRY = 2  #: a job that has failed or was canceled needs the blob if it is retried; or it is an old result
-    RESULT = 3  #: the blob is a durable result of a job that has ended, or the exception of a durable job
+    RESULT = 3  #: the blob is a durable result of a job that has ended, or the exception of a workflow
     ACTIVE = 4  #: an unfinished job or a schedule needs the blob
 
 

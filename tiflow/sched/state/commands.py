@@ -258,7 +258,7 @@ class PutSchedule(Record, frozen=True, tag=15):
 
     name: Annotated[str, InProject(SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
-    cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a durable job: it never fires
+    cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a workflow: it never fires
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
     token: Token
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))]
@@ -598,7 +598,7 @@ class NoteBuild(Record, frozen=True, tag=54):
 
 
 class RecordSteps(Record, frozen=True, tag=55):
-    """Begin or end steps of a durable job for one of its tasks; see `StepRequest`. Ignored unless the task is still
+    """Begin or end steps of a workflow for one of its tasks; see `StepRequest`. Ignored unless the task is still
     in the placement. Idempotent by the numbers of the steps: none begins or ends twice."""
 
     placement: int
@@ -613,7 +613,7 @@ class RecordSteps(Record, frozen=True, tag=55):
 
 
 class SuspendJob(Record, frozen=True, tag=56):
-    """Place the job master of a durable job again only when a step has ended; see `StepRequest`. Idempotent. Ignored
+    """Place the job master of a workflow again only when a step has ended; see `StepRequest`. Idempotent. Ignored
     if that has happened, or if the placement has ended."""
 
     placement: int
@@ -623,13 +623,13 @@ class SuspendJob(Record, frozen=True, tag=56):
 
 
 class WakeJobs(Record, frozen=True, tag=66):
-    """Place the job masters of durable jobs again that have waited for room. Idempotent: others are ignored."""
+    """Place the job masters of workflows again that have waited for room. Idempotent: others are ignored."""
 
     uids: tuple[int, ...]
 
 
 class SendSignal(Record, frozen=True, tag=57):
-    """Give a value to the next step of a durable job that waits for this name. Idempotent by `token`."""
+    """Give a value to the next step of a workflow that waits for this name. Idempotent by `token`."""
 
     job_id: str
     uid: int
@@ -639,7 +639,7 @@ class SendSignal(Record, frozen=True, tag=57):
 
 
 class EndTimers(Record, frozen=True, tag=58):
-    """End steps of durable jobs whose time is over by the wall clock. Idempotent: others are ignored."""
+    """End steps of workflows whose time is over by the wall clock. Idempotent: others are ignored."""
 
     steps: tuple[tuple[int, int], ...]  #: job uid, number
 

@@ -74,7 +74,7 @@ class Draft(Schema[None]):
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
         self.new_events: dict[int, dict[str, JobEvent]] = {}  #: by job uid and kind, in order; see `add_event`
         self.attempt_events: list[AttemptEvent] = []
-        #: steps of durable jobs, by uid and number; None: it is deleted
+        #: steps of workflows, by uid and number; None: it is deleted
         self.job_steps: dict[tuple[int, int], Step | None] = {}
         self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`

@@ -68,7 +68,7 @@ class ClusterLimits(Record, frozen=True):
     job_checkpoint_bytes_max: int = 4 << 30
     job_fences_max: int = 2_000
 
-    #: limits of a durable job
+    #: limits of a workflow
     job_steps_max: int = 50_000
     job_step_bytes_max: int = 64 << 20
     job_signals_max: int = 20_000

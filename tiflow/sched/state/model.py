@@ -153,7 +153,7 @@ class Job(Record, frozen=True):
     expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
     restore_note: str = ""  #: why the restore from the metadata database has paused the job; "": it has not
     follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
-    parent: tuple[int, int] | None = None  #: uid of the durable job and its step that this is
+    parent: tuple[int, int] | None = None  #: uid of the workflow and its step that this is
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
 
@@ -201,9 +201,9 @@ class Group(Record, frozen=True):
     blocked: int = 0  #: running tasks that wait for other jobs, see Placement
     attempts: int = 0  #: highest attempt number of a task that was placed
     spec_bytes: int = 0  #: size of `spec`
-    #: in a durable job: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
+    #: in a workflow: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
     steps: tuple[int, ...] = ()
-    awaits: int = 0  #: the step for which the job master of a durable job is held, or ANY
+    awaits: int = 0  #: the step for which the job master of a workflow is held, or ANY
     need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
     crash: Crash | None = None  #: the last step during which the job master of a workflow has died
 
@@ -216,7 +216,7 @@ class Group(Record, frozen=True):
 
     @property
     def queued(self) -> int:
-        """Like `waiting`, without the job master of a suspended durable job, which asks nothing of the cluster."""
+        """Like `waiting`, without the job master of a suspended workflow, which asks nothing of the cluster."""
         return 0 if self.awaits else self.waiting
 
     @property
@@ -620,7 +620,7 @@ class Saved(Record, frozen=True):
 
 
 class Signal(Record, frozen=True):
-    """A signal to a durable job. It stays when a step has taken its value, so that it is not accepted twice."""
+    """A signal to a workflow. It stays when a step has taken its value, so that it is not accepted twice."""
 
     token: str
     name: str

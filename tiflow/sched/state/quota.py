@@ -141,7 +141,7 @@ def why_stopped(state: Tables, name: str) -> str:
 def why_held_back(state: Tables, job: Job) -> str:
     """Return why the tasks of a job are not placed while many tasks of its project wait for room; "": they are.
 
-    A durable job with large values goes on, and so do its children, because its end makes room for the others."""
+    A workflow with large values goes on, and so do its children, because its end makes room for the others."""
     reason = too_many_stalled(state, job.spec.project, state.limits.stalled_max)
     owner: Job | None = job
     while reason and owner is not None:

@@ -1,4 +1,4 @@
-"""The table of the steps and signals of durable jobs, with its indexes."""
+"""The table of the steps and signals of workflows, with its indexes."""
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator
@@ -124,7 +124,7 @@ def size_of(step: Step) -> int:
 
 
 def share_parts(spec: JobSpec) -> None:
-    """Let a durable job use the objects of a recent one that are equal to its own, above all its code. That halves
+    """Let a workflow use the objects of a recent one that are equal to its own, above all its code. That halves
     the memory of a waiting job, and changes no value."""
     known = _newest_specs(getattr(spec.groups[0].work, "function", ""))
     pairs = ((spec.groups[0], known[0].groups[0]), (spec, known[0])) if known else ()

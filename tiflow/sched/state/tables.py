@@ -97,7 +97,7 @@ class Tables(StateSchema):
         self.ended: dict[ChunkKey, Ended] = {}
         self.retries: dict[GroupKey, dict[int, Retry]] = {}  #: by group, then by first index
         self.results = ResultTable()
-        self.steps = StepTable()  #: the steps and signals of durable jobs
+        self.steps = StepTable()  #: the steps and signals of workflows
         self.checkpoints = CheckpointTable()
         self.archived_jobs = ArchivedJobs()  #: counts and ids of the jobs in the archive
         self.unarchiving: tuple[UnarchiveJob, ...] = ()  #: the parts so far of a job that returns from the archive
@@ -229,7 +229,7 @@ class Tables(StateSchema):
         self.summary = Summary()
         self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
         self.memory_bytes = 0  #: the sum of `Usage.memory_bytes`
-        self.in_need: dict[str, dict[int, None]] = {}  #: by project: uids of the durable jobs that wait for room
+        self.in_need: dict[str, dict[int, None]] = {}  #: by project: uids of the workflows that wait for room
         self.attempt_log_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
