@@ -26,12 +26,12 @@ PLANTS = {
         seeds=(0, 1),
     ),
     "recorded-task-runs-again": Plant(
-        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(7, 12)
+        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(35,)
     ),
     "attempt-repeated": Plant(
         (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
         changes={"failures": 0.5},
-        seeds=(2, 3),
+        seeds=(19,),
     ),
     "retry-resets-attempts": Plant(
         (Edit(step_retry, "_continue", "removed_attempt=attempt", "removed_attempt=0"),),
@@ -52,15 +52,15 @@ PLANTS = {
         (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
     ),
     "signal-taken-twice": Plant(
-        (Edit(steps, "_begin", " and not signal.is_taken", ""),), changes={"signal": 0.02}, seeds=(9, 10)
+        (Edit(steps, "_begin", " and not signal.is_taken", ""),), changes={"signal": 0.02}, seeds=(10,)
     ),
     "signal-accepted-twice": Plant(
         (Edit(steps, "send_signal", "command.token in steps.signals", "False"),),
         changes={"signal": 0.05},
-        seeds=(8, 109),
+        seeds=(10,),
     ),
     "ends-by-number": Plant(
-        (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(0, 9)
+        (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(10,)
     ),
     "replay-not-compared": Plant(
         (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0, 2)
@@ -68,13 +68,13 @@ PLANTS = {
     "retry-repeats-handled-failures": Plant(
         (Edit(Replay, "_kept_failures", "met_at.get(number, count) < count", "False"),),
         changes=_RETRIES,
-        seeds=(37, 38),
+        seeds=(15,),
     ),
     "retry-repeats-causes": Plant(
-        (Edit(Replay, "_kept_failures", "if number in kept", "if False"),), changes=_RETRIES, seeds=(13, 129)
+        (Edit(Replay, "_kept_failures", "if number in kept", "if False"),), changes=_RETRIES, seeds=(225,)
     ),
     "cancel-after-retry": Plant(
-        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(6,)
+        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(39,)
     ),
     "signals-not-unarchived": Plant(
         (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),

@@ -172,7 +172,8 @@ class _Run:
         tiflow.sleep(duration_s)
 
     def signal(self, name: str, timeout: float | None) -> None:
-        value = tiflow.signal(name).result(timeout=timeout)
+        future = tiflow.signal(name)
+        value = future.exception(timeout) or future.result()  # the model refuses an exception
         self._process.model.check_signal(self._process, name, value)
         self.see(value)
 
