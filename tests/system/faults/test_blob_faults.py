@@ -55,7 +55,11 @@ def test_acknowledged_data_survives_the_loss_of_one_holder_after_another(new_clu
     lose(cluster, "e1")
     cluster.kill(leader := cluster.wait_leader())
     cluster.wait_leader(other_than=leader)
-    eventually(lambda: len(stores.holders(cluster)) == 2)  # a master stands in for the second executor
+
+    def blobs_on(*names: str) -> set[str]:
+        return {path.name for name in names if cluster.running(name) for path in stores.files(cluster, name)}
+
+    eventually(lambda: blobs_on("e2") <= blobs_on(*cluster.masters))  # masters stand in for the second executor
     lose(cluster, "e2")
 
     cluster.add_executor("e3", labels={"later": "1"})

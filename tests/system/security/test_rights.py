@@ -253,9 +253,13 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
 def test_a_project_cannot_fill_the_masters(callers: Callers):
     callers.admin.projects.set("greedy")
     greedy = callers.client(callers.token("submitter", "greedy"))
-    before = callers.admin.admin.cluster_status().archived
     greedy.command(["true"], id="archived", selectors=["never"]).cancel()
-    eventually(lambda: callers.admin.admin.cluster_status().archived > before)
+
+    def all_ended_jobs_are_archived() -> bool:
+        status = callers.admin.admin.cluster_status()
+        return status.archived == sum(status.jobs.get(state, 0) for state in ("succeeded", "failed", "canceled"))
+
+    eventually(all_ended_jobs_are_archived)
     greedy.command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
     callers.admin.projects.set("greedy", memory_max=3_000_000)
 
