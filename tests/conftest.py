@@ -75,9 +75,9 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(autouse=True)
 def own_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start each test with clean worker processes. Jobs do not bring the modules of the tests, which executors can
+    """Start each test with clean worker processes. Jobs do not bring the modules of the checkout, which executors can
     read, because then their size would depend on the other tests."""
-    monkeypatch.setattr(code, "NOT_OWN", (*code.NOT_OWN, "tests"))
+    monkeypatch.setattr(code, "NOT_OWN", (*code.NOT_OWN, "tests", "packages", "tiflow_replicate", "bench", "scripts"))
     program.renew()
 
 

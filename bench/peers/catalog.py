@@ -18,7 +18,7 @@ APPEND_ONLY = "fsync each second, 1 copy"
 MEMORY = "memory only, 1 copy"
 
 CATALOG = {
-    "tiflow-jobs": Entry("tiflow jobs", "tiflow:Jobs", REPLICATED, "Defaults. One `run_python` job per batch."),
+    "tiflow-jobs": Entry("tiflow jobs", "tiflow:Jobs", REPLICATED, "Defaults. One `start_map` job per batch."),
     "tiflow-pool": Entry(
         "tiflow pool",
         "tiflow:Pool",
