@@ -73,11 +73,18 @@ def pytest_runtest_makereport(
     return report
 
 
+@pytest.fixture(scope="session")
+def collected_packages() -> set[str]:
+    """The packages of the checkout that tests import: plug-ins, benchmarks, examples, and the tests."""
+    imported = {name.partition(".")[0] for name in code.own_modules(program.import_path())}
+    return imported | {"tests", "packages", "tiflow_replicate", "bench"}
+
+
 @pytest.fixture(autouse=True)
-def own_program(monkeypatch: pytest.MonkeyPatch) -> None:
+def own_program(monkeypatch: pytest.MonkeyPatch, collected_packages: set[str]) -> None:
     """Start each test with clean worker processes. Jobs do not bring the modules of the checkout, which executors can
     read, because then their size would depend on the other tests."""
-    monkeypatch.setattr(code, "NOT_OWN", (*code.NOT_OWN, "tests", "packages", "tiflow_replicate", "bench", "scripts"))
+    monkeypatch.setattr(code, "NOT_OWN", (*code.NOT_OWN, *collected_packages))
     program.renew()
 
 
