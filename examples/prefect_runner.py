@@ -53,7 +53,7 @@ class TiflowTaskRunner(TaskRunner):
         super().__init__()
         self._options, self._lock = options, threading.Lock()
         self._client: tiflow.Client | None = None
-        self._pool: Executor | None = None
+        self._executor: Executor | None = None
 
     def duplicate(self) -> Self:
         return type(self)(**self._options)
@@ -68,16 +68,16 @@ class TiflowTaskRunner(TaskRunner):
             raise RuntimeError("the task runner is not started; pass it to a flow, as in @flow(task_runner=...)")
         with self._lock:  # not in __enter__, which Prefect also calls in the worker, for each task
             self._client = self._client or tiflow.connect()
-            self._pool = pool = self._pool or self._client.executor(**self._options)
+            self._executor = executor = self._executor or self._client.executor(**self._options)
         run = {"task": task, "task_run_id": uuid.uuid4()}
         flow = FlowRunContext.get()  # without the URL of its temporary server, each worker would start another one
         with temporary_settings({PREFECT_API_URL: str(flow.client.api_url)} if flow else {}):
             context = serialize_context({**run, "task_inputs": dependencies, "copy_to_child_ctx": True})
         inputs = {"parameters": parameters, "wait_for": wait_for, "dependencies": dependencies, "context": context}
-        return _Future(run["task_run_id"], pool.submit(_run_task, **run, **inputs))
+        return _Future(run["task_run_id"], executor.submit(_run_task, **run, **inputs))
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-        client, self._client, self._pool = self._client, None, None
+        client, self._client, self._executor = self._client, None, None
         super().__exit__(kind, error, trace)
         if client is not None:
             client.close(cancel=error is not None)

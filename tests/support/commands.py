@@ -8,7 +8,8 @@ from tests.support.cluster import Cluster, eventually
 from tiflow.cli.access.config import ContextInfo
 from tiflow.cli.admin.executor_status import ExecutorDetails
 from tiflow.cli.common.several import Deleted
-from tiflow.cli.job.records import FileRecord, JobDescription, LogRecord, ResultRecord, SentSignal, StartedJob
+from tiflow.cli.job.records import JobDescription, LogRecord, ResultRecord, SentSignal, StartedJob
+from tiflow.client.files import TaskFile
 from tiflow.errors import TiflowError
 from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
@@ -59,7 +60,7 @@ LINES = (
     Line("job history good", attempts.JobHistory),
     Line("job results good", ResultRecord, is_stream=True),
     Line("job logs good --all", LogRecord, is_stream=True),
-    Line("job files good", list[FileRecord]),
+    Line("job files good", list[TaskFile]),
     Line("job pause stuck", _Job),
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),

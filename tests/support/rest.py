@@ -37,7 +37,7 @@ class Http:
             )
         finally:
             connection.close()
-        assert response.status == 200 or answer.keys() == {"code", "message", "details", "request_id"}
+        assert response.status == 200 or answer.keys() == {"code", "message", "request_id"}
         assert response.status != 503 or response.headers["retry-after"]
         assert "sandbox" in response.headers["content-security-policy"]
         return response.status, answer

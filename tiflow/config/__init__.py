@@ -7,11 +7,10 @@ the rest of the code can trust the values. An error names the key, its value and
 
 - `master` and `executor` declare the settings of the two processes, and check them.
 - `security`, `packages` and `executor_groups` declare the larger tables.
-- `timings` checks that the durations of elections and leases fit together.
 - `settings` reads the file, applies the overrides, and declares the tables that both processes have.
 - `units` defines `Duration` and `Size`, for values such as "500ms" and "2GiB".
 
 To add a setting, add a field to a struct and a line to the file in `conf/`. A test checks that the defaults agree.
-A duration or a size declares its range on the field, and needs no further code. Other values are checked in
-`check_master` or `check_executor`.
+A duration, a size, a number or a choice declares its valid values on the field, and needs no further code. Other
+values are checked in `check_master` or `check_executor`.
 """

@@ -15,7 +15,6 @@ from tiflow.base.values import (
     parse_address,
     parse_pairs,
     show,
-    show_bytes,
     split_commas,
 )
 from tiflow.config.executor_groups import SLOTS_MAX
@@ -31,11 +30,11 @@ from tiflow.config.settings import (
     LogConfig,
     ResultsConfig,
     check_addresses,
-    check_log,
     load_settings,
 )
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
+from tiflow.spec import rules
 from tiflow.spec.model import TYPE_CHARS_MAX
 from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
@@ -66,7 +65,8 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     """The worker processes that run `python` tasks, one per slot."""
 
     preload: tuple[str, ...] = ()  #: modules that each worker process imports before its first task
-    tasks_max: int = 100_000  #: tasks after which a worker process is recycled; 0: unlimited
+    #: tasks after which a worker process is recycled; 0: unlimited
+    tasks_max: Annotated[int, rules.Between(0, 1 << 40)] = 100_000
     #: growth of the resident memory after which a worker process is recycled
     growth_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("512MiB")
 
@@ -87,7 +87,7 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     #: "off": only limits of single processes; or the path of a cgroup that the executor may use
     cgroup: str = "auto"
     #: maximum number of threads and processes per attempt; at most half of what the machine allows
-    threads: int = 10_000
+    threads: Annotated[int, rules.Between(1, 1 << 30)] = 10_000
     #: maximum size of the files in the directory of an attempt; "": unlimited
     disk: Annotated[Size | None, Between("1MiB", "1024TiB", off="")] = None
 
@@ -95,14 +95,14 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Restrictions of tasks on the executor's machine."""
 
-    level: str = ""  #: one of SANDBOX_LEVELS; "": user if `user` or `task_uids` is set, else basic
-    require: bool = (
-        False  #: whether the executor refuses to start if the machine cannot keep all promises of the level
-    )
+    #: "": user if `user` or `task_uids` is set, else basic
+    level: Annotated[str, rules.OneOf(("", *SANDBOX_LEVELS))] = ""
+    #: whether the executor refuses to start if the machine cannot keep all promises of the level
+    require: bool = False
     user: str = ""  #: name of the user that runs tasks; "": the user of the executor, or from level user on, nobody
     task_uids: str = ""  #: FIRST-LAST, from which each process of a task gets its own; "": TASK_UIDS without `user`
     hide: tuple[str, ...] = ()  #: further paths that tasks must not use
-    network: str = "host"  #: or, at level strict, none
+    network: Annotated[str, rules.OneOf(("host", "none"))] = "host"  #: none needs the level strict
 
     @property
     def chosen_level(self) -> str:
@@ -116,13 +116,15 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     advertise_addr: str = ""
     http_addr: str = ""  #: address of /metrics, /healthz and /readyz; "": no HTTP server
     data_dir: str = "./data/executor"
-    slots: int = 0  #: number of tasks that run concurrently; 0: the number of cores
+    #: number of tasks that run concurrently; 0: the number of cores
+    slots: Annotated[int, rules.Between(0, SLOTS_MAX)] = 0
     #: time that running tasks have to finish after SIGTERM; then they are handed back
     drain_timeout: Annotated[Duration, Between("0s", "366d")] = Duration("10s")
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}  #: total resources for running tasks: cpu, memory, and any others
-    log_bytes_max: int = 64 << 20  #: maximum size of stdout and of stderr per attempt; only the newest output is kept
-    result_bytes_max: int = 256 << 20  #: maximum size of one result
+    #: maximum size of stdout and of stderr per attempt; only the newest output is kept
+    log_bytes_max: Annotated[int, rules.Between(64 << 10, 1 << 40)] = 64 << 20
+    result_bytes_max: Annotated[int, rules.Between(1 << 10, 1 << 40)] = 256 << 20  #: maximum size of one result
     pass_env: tuple[str, ...] = PASS_ENV  #: environment variables that tasks inherit from the executor; ["*"]: all
     env: dict[str, str] = {}  #: additional environment variables of tasks
     job_types: dict[str, str] = {}  #: job types in addition to the installed ones: name = "module:Class"
@@ -188,19 +190,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
             f"{where('join')} = {advertise_addr}: is this executor's own address; use that of a master (usually port "
             "10240)"
         )
-    if not 0 <= config.slots <= SLOTS_MAX:
-        raise InvalidArgument(
-            f"{where('slots')} = {config.slots}: must be between 0 (the number of cores) and {SLOTS_MAX}"
-        )
     check_resources(parse_resources(config.resources, where("resources")), where("resources"))
-    for key, value, least in (
-        ("log-bytes-max", config.log_bytes_max, 64 << 10),
-        ("result-bytes-max", config.result_bytes_max, 1 << 10),
-    ):
-        if not least <= value <= 1 << 40:
-            raise InvalidArgument(
-                f"{where(key)} = {value}: must be between {least} ({show_bytes(least)}) and {1 << 40} (1 TiB)"
-            )
     if not config.data_dir:
         raise InvalidArgument(f"{where('data-dir')} is empty; set the directory for this executor's results")
     if config.results.store:
@@ -214,7 +204,6 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     check_packages(config.packages, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
     check_executor_security(config.security, where)
-    check_log(config.log, where)
     return replace(config, http_addr=http_addr)
 
 
@@ -231,10 +220,6 @@ def parse_uids(text: str, key: str) -> range:
 
 def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
     level = sandbox.chosen_level
-    if level not in SANDBOX_LEVELS:
-        raise InvalidArgument(f"{where('sandbox.level')} = {show(level)}: must be one of {', '.join(SANDBOX_LEVELS)}")
-    if sandbox.network not in ("host", "none"):
-        raise InvalidArgument(f"{where('sandbox.network')} = {show(sandbox.network)}: must be host or none")
     if sandbox.network == "none" and level != "strict":
         raise InvalidArgument(f'{where("sandbox.network")} = "none": needs level = "strict", but it is "{level}"')
     if sandbox.task_uids:
@@ -249,21 +234,16 @@ def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
 
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
-    worker = config.worker
-    for module in worker.preload:
+    for module in config.worker.preload:
         if not all(part.isidentifier() for part in module.split(".")):
             raise InvalidArgument(
                 f'{where("worker.preload")} = {show(module)}: must be the name of a module, for example "json"'
             )
-    if worker.tasks_max < 0:
-        raise InvalidArgument(f"{where('worker.tasks-max')} = {worker.tasks_max}: must be 0 (unlimited) or more")
     if config.limits.cgroup not in ("auto", "off") and not config.limits.cgroup.startswith("/"):
         raise InvalidArgument(
             f'{where("limits.cgroup")} = {show(config.limits.cgroup)}: must be "auto", "off", or the path of a '
             'cgroup, for example "/sys/fs/cgroup/tiflow"'
         )
-    if config.limits.threads < 1:
-        raise InvalidArgument(f"{where('limits.threads')} = {config.limits.threads}: must be at least 1")
     _check_sandbox(config.sandbox, where)
     for name, entry in config.job_types.items():
         if not re.fullmatch(ID_CHARS, name) or len(name) > TYPE_CHARS_MAX:

@@ -13,6 +13,7 @@ from tiflow.base.values import (
     normal_address,
     parse_address,
     show,
+    show_duration,
 )
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.security import (
@@ -25,15 +26,14 @@ from tiflow.config.settings import (
     LogConfig,
     ResultsConfig,
     check_addresses,
-    check_log,
     load_settings,
 )
-from tiflow.config.timings import Timings
 from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
+from tiflow.spec import rules
 from tiflow.spec.model import ATTEMPTS_MAX, RetryPolicy
 
-DISK_RESERVE_BYTES_MAX = 1 << 40
+VOTE_RETRY_MS = 300  #: time that a second round of votes adds to an election
 MASTERS_MAX = 7
 _OVERRIDES = SHARED_OVERRIDES | {
     "http_addr": "http-addr",
@@ -54,9 +54,9 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     election_timeout_min: Annotated[Duration, Between("50ms", "1m")] = Duration("500ms")
     election_timeout_max: Annotated[Duration, Between("50ms", "2m")] = Duration("1s")
     leader_fallback: Annotated[Duration, Between("50ms", "2m")] = Duration("1s")
-    snapshot_entries: int = 50_000
+    snapshot_entries: Annotated[int, rules.Between(100, 10_000_000)] = 50_000
     #: free disk space below which this master accepts no new work and transfers the leadership
-    disk_reserve_bytes: int = 64 << 20
+    disk_reserve_bytes: Annotated[int, rules.Between(0, 1 << 40)] = 64 << 20
     #: time after which an upgrade of all masters is final
     finalize_after: Annotated[Duration | None, Between("0s", "3650d", off="never")] = Duration("24h")
 
@@ -77,8 +77,8 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
     #: of the records of all projects in each master; see `sched.state.quota`
     memory_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("4GiB")
-    #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
-    on_lost_data: str = "refuse"
+    #: what masters without data do if the database has unfinished jobs of another cluster
+    on_lost_data: Annotated[str, rules.OneOf(("refuse", "restore"))] = "refuse"
 
 
 class ArchiveConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -106,7 +106,7 @@ class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
 class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     to: str = ""  #: directory or URL of fsspec; "": no scheduled backups
     every: Annotated[Duration, Between("1s", "3650d")] = Duration("1h")
-    keep: int = 48  #: number of backups; older ones are deleted
+    keep: Annotated[int, rules.Between(1, 1_000_000)] = 48  #: number of backups; older ones are deleted
 
 
 class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -119,10 +119,11 @@ class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 
     #: pause between the first failure and the second attempt
     initial_interval: Annotated[Duration, Between("0s", "1h")] = Duration("1s")
-    multiplier: float = 2.0  #: factor by which each further pause grows
+    multiplier: Annotated[float, rules.Between(1, 10, whole=False)] = 2.0  #: factor by which each further pause grows
     #: maximum pause
     max_interval: Annotated[Duration, Between("0s", "24h")] = Duration("1m")
-    max_try_time: int = 0  #: maximum number of attempts of a member, including the first; 0: unlimited
+    #: maximum number of attempts of a member, including the first; 0: unlimited
+    max_try_time: Annotated[int, rules.Between(0, ATTEMPTS_MAX)] = 0
     #: an attempt that ran at least this long before it failed resets the count; 0s: never
     reset_interval: Annotated[Duration, Between("0s", "30d")] = Duration("1m")
 
@@ -175,17 +176,6 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
         own = self.raft.peers[self.raft.addresses.index(self.advertise_addr)]
         return own, tuple(sorted(self.raft.peers))
 
-    def timings(self) -> Timings:
-        return Timings(
-            heartbeat=self.raft.heartbeat,
-            election_timeout_min=self.raft.election_timeout_min,
-            election_timeout_max=self.raft.election_timeout_max,
-            leader_fallback=self.raft.leader_fallback,
-            keepalive_ttl=self.keepalive_ttl,
-            keepalive_interval=self.keepalive_interval,
-            keepalive_stretch_max=self.keepalive_stretch_max,
-        )
-
 
 def load_master(path: str | None, **overrides: Any) -> MasterConfig:
     """Read the settings of a master. `path` None means defaults only.
@@ -209,7 +199,6 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     name = _own_name(config.name, raft, advertise_addr, where)
     addresses = {"addr": addr, "http-addr": http_addr}
     check_master_security(config.security, config.data_dir, addresses, raft.addresses, where)
-    check_log(config.log, where)
     if config.results.store:  # masters do not open it, so they need no package for its protocol
         check_is_url(config.results.store, where("results.store"))
     if config.http.metrics_addr:
@@ -223,31 +212,13 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         raise InvalidArgument(f"{where('http-addr')} = {http_addr}: is also the address of addr; use another port")
     if not config.data_dir:
         raise InvalidArgument(f"{where('data-dir')} is empty; set the directory for this master's log")
-    if not 100 <= config.raft.snapshot_entries <= 10_000_000:
-        raise InvalidArgument(
-            f"{where('raft.snapshot-entries')} = {config.raft.snapshot_entries}: must be between 100 and 10000000"
-        )
     taken = [address_port(address) for address in (addr, http_addr) if address]
     if not 0 <= config.raft.port <= 65_535 or config.raft.port in taken:
         raise InvalidArgument(
             f"{where('raft.port')} = {config.raft.port}: must be between 0 (any free port) and 65535, and not the "
             "port of addr or http-addr"
         )
-    if not 0 <= config.raft.disk_reserve_bytes <= DISK_RESERVE_BYTES_MAX:
-        raise InvalidArgument(
-            f"{where('raft.disk-reserve-bytes')} = {config.raft.disk_reserve_bytes}: "
-            f"must be between 0 and {DISK_RESERVE_BYTES_MAX}"
-        )
-    checked = replace(
-        config,
-        name=name,
-        addr=addr,
-        advertise_addr=advertise_addr,
-        http_addr=http_addr,
-        raft=raft,
-    )
-    config.timings().check(where)
-    _check_backoff(config.job_backoff, where)
+    _check_timings(config, where)
     parse_executor_groups(config.executor_groups, where)
     if not 0 < config.traces.share <= 1:
         raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")
@@ -255,13 +226,9 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         raise InvalidArgument(
             f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
         )
-    if config.backup.keep < 1:
-        raise InvalidArgument(f"{where('backup.keep')} = {config.backup.keep}: must be at least 1")
     if "://" in config.backup.to:
         check_url(config.backup.to, where("backup.to"))
-    if (choice := config.metadata.on_lost_data) not in ("refuse", "restore"):
-        raise InvalidArgument(f"{where('metadata.on-lost-data')} = {show(choice)}: must be one of refuse, restore")
-    return checked
+    return replace(config, name=name, addr=addr, advertise_addr=advertise_addr, http_addr=http_addr, raft=raft)
 
 
 def metadata_warning(config: MasterConfig) -> str | None:
@@ -332,10 +299,35 @@ def _check_peers(raft: RaftSettings, advertise_addr: str, where: Where) -> None:
         )
 
 
-def _check_backoff(backoff: BackoffConfig, where: Where) -> None:
-    if not 1 <= backoff.multiplier <= 10:
-        raise InvalidArgument(f"{where('job-backoff.multiplier')} = {backoff.multiplier}: must be between 1 and 10")
-    if not 0 <= backoff.max_try_time <= ATTEMPTS_MAX:
+def _check_timings(config: MasterConfig, where: Where) -> None:
+    """Raise InvalidArgument unless the durations of elections and leases fit together."""
+    raft = config.raft
+    if 3 * raft.heartbeat.ms > raft.election_timeout_min.ms:
         raise InvalidArgument(
-            f"{where('job-backoff.max-try-time')} = {backoff.max_try_time}: must be between 0 and {ATTEMPTS_MAX}"
+            f"{where('raft.heartbeat')} = {raft.heartbeat}: must be at most a third of raft.election-timeout-min "
+            f"= {raft.election_timeout_min}; otherwise one lost heartbeat deposes the leader"
+        )
+    if raft.election_timeout_min.ms >= raft.election_timeout_max.ms:
+        raise InvalidArgument(
+            f"{where('raft.election-timeout-min')} = {raft.election_timeout_min}: must be less than "
+            f"raft.election-timeout-max = {raft.election_timeout_max}; otherwise all masters start an election "
+            "at the same time"
+        )
+    if raft.leader_fallback.ms < 3 * raft.heartbeat.ms:
+        raise InvalidArgument(
+            f"{where('raft.leader-fallback')} = {raft.leader_fallback}: must be at least three times "
+            f"raft.heartbeat = {raft.heartbeat}; otherwise one lost answer deposes the leader"
+        )
+    if 4 * config.keepalive_interval.ms > config.keepalive_ttl.ms:
+        raise InvalidArgument(
+            f"{where('keepalive-interval')} = {config.keepalive_interval}: must be at most a quarter of "
+            f"keepalive-ttl = {config.keepalive_ttl}; otherwise a few lost messages end the executor's lease"
+        )
+    worst_election_ms = raft.election_timeout_max.ms + VOTE_RETRY_MS
+    if config.keepalive_ttl.ms <= 2 * worst_election_ms:
+        raise InvalidArgument(
+            f"{where('keepalive-ttl')} = {config.keepalive_ttl}: must be more than "
+            f"{show_duration(2 * worst_election_ms)}, which is twice the worst election, and that takes "
+            f"{VOTE_RETRY_MS}ms longer than raft.election-timeout-max = {raft.election_timeout_max}; otherwise "
+            "an election restarts tasks; increase keepalive-ttl or decrease raft.election-timeout-max"
         )

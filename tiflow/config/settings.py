@@ -8,7 +8,7 @@ import stat
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -18,14 +18,14 @@ from tiflow.base.values import (
     format_address,
     is_wildcard,
     parse_address,
-    show,
     split_commas,
 )
 from tiflow.config.units import parse_units
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import check_trusted
+from tiflow.spec import rules
 
-LOG_LEVELS = ("debug", "info", "warning", "error")
+TTL_PER_STRETCH = 4  #: see `tiflow.master.sessions.leases`; part of the session protocol
 SHARED_OVERRIDES = {
     "name": "name",
     "addr": "addr",
@@ -48,10 +48,11 @@ Config = TypeVar("Config", bound=Struct)
 
 
 class LogConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    level: str = "info"  #: debug, info, warning, error
+    level: Annotated[str, rules.OneOf(("debug", "info", "warning", "error"))] = "info"
     file: str = ""  #: log file; "": stderr
-    file_bytes_max: int = 100 << 20  #: size at which the file is rotated; 0: never
-    file_backups: int = 4  #: number of rotated files that are kept
+    #: size at which the file is rotated; 0: never
+    file_bytes_max: Annotated[int, rules.Between(1 << 20, 1 << 50, or_zero=True)] = 100 << 20
+    file_backups: Annotated[int, rules.Between(1, 100)] = 4  #: number of rotated files that are kept
 
 
 class ResultsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -110,17 +111,6 @@ def check_addresses(addr: str, advertise_addr: str, where: Where) -> tuple[str, 
             "address or host name at which they reach this machine"
         )
     return format_address(host, port), format_address(shown_host, shown_port)
-
-
-def check_log(log: LogConfig, where: Where) -> None:
-    if log.level not in LOG_LEVELS:
-        raise InvalidArgument(f"{where('log.level')} = {show(log.level)}: must be one of {', '.join(LOG_LEVELS)}")
-    if log.file_bytes_max and log.file_bytes_max < 1 << 20:
-        raise InvalidArgument(
-            f"{where('log.file-bytes-max')} = {log.file_bytes_max}: must be at least {1 << 20}, or 0 (no rotation)"
-        )
-    if not 1 <= log.file_backups <= 100:
-        raise InvalidArgument(f"{where('log.file-backups')} = {log.file_backups}: must be between 1 and 100")
 
 
 def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) -> Path:

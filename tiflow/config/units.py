@@ -5,6 +5,7 @@ A setting declares its type, its range and its default in one place:
     heartbeat: Annotated[Duration, Between("10ms", "10s")] = Duration("100ms")
 
 The value is parsed and checked once, when the settings are loaded. Code then reads `config.raft.heartbeat.ms`.
+Numbers and choices declare a rule of `tiflow.spec.rules` in the same place.
 """
 
 from collections.abc import Mapping
@@ -16,6 +17,7 @@ from msgspec.structs import fields
 from tiflow.base.toml import Where
 from tiflow.base.values import parse_bytes, parse_duration_ms, show, show_bytes, show_duration
 from tiflow.errors import InvalidArgument
+from tiflow.spec.rules import Rule
 
 
 class Between(NamedTuple):
@@ -66,16 +68,22 @@ class Size:
 
 
 def parse_units(tree: Mapping[str, Any], kind: type[Struct], where: Where, prefix: str = "") -> dict[str, Any]:
-    """Return a copy of a TOML table in which the durations and sizes of `kind` are parsed. Raises InvalidArgument."""
+    """Return a copy of a TOML table with the durations and sizes parsed, and check the rules of `kind`.
+
+    Raises:
+        InvalidArgument: A value is invalid.
+    """
     parsed = dict(tree)
     for field in fields(kind):
         name = field.encode_name
         if name not in tree:
             continue
         if get_origin(field.type) is Annotated:
-            value_type, between = get_args(field.type)[:2]
-            if isinstance(between, Between):
-                parsed[name] = _parse(tree[name], value_type, between, where(prefix + name))
+            value_type, rule = get_args(field.type)[:2]
+            if isinstance(rule, Between):
+                parsed[name] = _parse(tree[name], value_type, rule, where(prefix + name))
+            elif isinstance(rule, Rule):
+                rule.check(where(prefix + name), tree[name])
         elif isinstance(tree[name], dict) and isinstance(field.type, type) and issubclass(field.type, Struct):
             parsed[name] = parse_units(tree[name], field.type, where, f"{prefix}{name}.")
     return parsed

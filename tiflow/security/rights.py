@@ -119,7 +119,6 @@ RIGHTS: Final = {
     "GET /api/v1/schedules": _VIEW,
     "POST /api/v1/schedules": _SUBMIT,
     "GET /api/v1/schedules/{name}": _VIEW,
-    "GET /api/v1/schedules/{name}/times": _VIEW,
     "PUT /api/v1/schedules/{name}": _SUBMIT,
     "DELETE /api/v1/schedules/{name}": _SUBMIT,
     "POST /api/v1/schedules/{name}/pause": _SUBMIT,

@@ -51,7 +51,7 @@ class Finding(Struct, frozen=True):
 
 
 class Diagnosis(Struct, frozen=True):
-    """The result of `Client.diagnose`."""
+    """The result of `client.admin.diagnose`."""
 
     healthy: bool  #: whether no check has failed
     findings: tuple[Finding, ...]  #: the worst first

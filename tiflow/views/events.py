@@ -13,7 +13,7 @@ class ClusterEvent(Struct, frozen=True):
     at_ms: Millis  #: time of the change
     kind: str  #: what has changed: job, executor, schedule, leader, or the stream of events itself
     name: str  #: id of the job; name of the executor, the schedule or the leader; "" for the stream
-    #: job: submitted, started, finished, failed, canceled, or another `JobEvent.kind`; executor: joined, stopped,
+    #: job: submitted, started, succeeded, failed, canceled, or another `JobEvent.kind`; executor: joined, stopped,
     #: lost, drained or undrained; schedule: blocked; leader: elected or lost; stream: disconnected, connected, or
     #: reset if events may be missing
     change: str

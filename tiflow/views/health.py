@@ -1,20 +1,17 @@
 """Judges the health of a cluster by the status of its masters."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from tiflow.base.terminal import size
 from tiflow.base.values import OFFSET_MS_MAX, is_local_address, show_offset
-
-if TYPE_CHECKING:
-    from tiflow.views.records import MasterInfo
+from tiflow.views.records import MasterInfo
 
 
-def majority_of(masters: Sequence["MasterInfo"]) -> int:
+def majority_of(masters: Sequence[MasterInfo]) -> int:
     return len(masters) // 2 + 1
 
 
-def leader_of(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
+def leader_of(masters: Sequence[MasterInfo]) -> MasterInfo | None:
     """Return the leader that has answered. One of an earlier term, or without a majority, is about to step down."""
     if sum(master.reachable for master in masters) < majority_of(masters):
         return None
@@ -22,17 +19,17 @@ def leader_of(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
     return next((master for master in masters if master.role == "leader" and master.term == newest), None)
 
 
-def role_of(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> str:
+def role_of(master: MasterInfo, masters: Sequence[MasterInfo]) -> str:
     if master.role == "leader" and master is not leader_of(masters):
         return "ex-leader"
     return "learner" if master.learner else master.role
 
 
-def can_vote(master: "MasterInfo") -> bool:
+def can_vote(master: MasterInfo) -> bool:
     return master.reachable and not master.learner and master.role != "forming"
 
 
-def diagnose(masters: Sequence["MasterInfo"]) -> str:
+def diagnose(masters: Sequence[MasterInfo]) -> str:
     """Return why the cluster cannot schedule, with the remedy; "" if it can."""
     majority = majority_of(masters)
     reachable = [master for master in masters if master.reachable]
@@ -62,7 +59,7 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
     return "; ".join(differs)
 
 
-def _why_not_formed(reachable: Sequence["MasterInfo"], down: Sequence[str]) -> str:
+def _why_not_formed(reachable: Sequence[MasterInfo], down: Sequence[str]) -> str:
     forming = [master for master in reachable if master.role == "forming"]
     if not forming:
         return ""
@@ -89,7 +86,7 @@ def alone_warning(addresses: Sequence[str]) -> str:
     )
 
 
-def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
+def master_warnings(masters: Sequence[MasterInfo]) -> Iterator[str]:
     """Yield what is wrong with the masters although they have a leader."""
     if (leader := leader_of(masters)) is None:
         return
@@ -117,5 +114,5 @@ def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
             yield f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
 
 
-def disk_shortage(master: "MasterInfo") -> str:
+def disk_shortage(master: MasterInfo) -> str:
     return f"{master.disk}: {size(master.disk_free_bytes)} free, {size(master.disk_reserve_bytes)} needed"

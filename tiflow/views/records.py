@@ -125,7 +125,7 @@ class JobInfo(Struct, frozen=True):
     ended_at_ms: Millis | None = None  #: end of the job; None before that
     waiting: tuple[str, ...] = ()  #: reasons why tasks wait; in lists at most one, and only if no task runs
     error: str = ""  #: reason of an early failure; from `Job.info` also the error of the first failed task
-    dropped: GroupProgress = GroupProgress()  #: tasks of a pool whose results were read
+    dropped: GroupProgress = GroupProgress()  #: calls of `submit` that are no longer listed in `groups`
     members: tuple[MemberInfo, ...] = ()  #: job master and workers of a long-running job; only from `Job.info`
     revision: int = 0  #: revision of the last change
     result_rows: int = 0  #: number of recorded ends of tasks
@@ -150,7 +150,7 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def has_members(self) -> bool:
-        """Whether this is a long-running job, with a job master and workers."""
+        """Whether the job adds tasks while it runs, as workflows and long-running jobs do."""
         return self.type not in ("command", "python", "calls")
 
     @property
@@ -283,7 +283,7 @@ class ScheduleInfo(Struct, frozen=True):
     """A schedule with its next and its latest runs."""
 
     name: str  #: name of the schedule
-    cron: str  #: cron expression; "" for a deployed job that starts only on request
+    cron: str  #: cron expression; "" for a deployed workflow that starts only on request
     timezone: str  #: name of the time zone in which `cron` is evaluated
     overlap: str  #: skip, allow or replace, if the previous run has not ended
     missed: str  #: skip or run-once, for times without a leader
@@ -296,10 +296,10 @@ class ScheduleInfo(Struct, frozen=True):
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
     project: str = ""  #: project of its runs
     follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
-    version: str = ""  #: version of the code of a deployed job; "" for other schedules
-    function: str = ""  #: MODULE:FUNCTION of a deployed job; "" for other schedules
+    version: str = ""  #: version of the code of a deployed workflow; "" for other schedules
+    function: str = ""  #: MODULE:FUNCTION of a deployed workflow; "" for other schedules
     on_failure: str = ""  #: what follows a run that has failed: "URL", "command" or "job"; "": nothing
-    on_success: str = ""  #: the same for a run that has finished
+    on_success: str = ""  #: the same for a run that has succeeded
     outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, failed or rejected
 
 

@@ -1,6 +1,5 @@
 """Errors as HTTP responses."""
 
-import re
 from contextvars import ContextVar
 
 from msgspec import Struct, json
@@ -10,12 +9,6 @@ from tiflow.errors import InvalidArgument, NotLeader, TiflowError
 
 request_id: ContextVar[str] = ContextVar("request_id", default="")
 MESSAGE_CHARS_MAX = 2_000
-_FIELD = re.compile(r"(?:(?:body|job): )?([\w.\[\]-]+)(?: = .*?)?: (.+)")
-
-
-class Detail(Struct, frozen=True):
-    field: str
-    reason: str
 
 
 class Error(Struct, frozen=True):
@@ -23,7 +16,6 @@ class Error(Struct, frozen=True):
 
     code: str
     message: str
-    details: tuple[Detail, ...]
     request_id: str
 
 
@@ -33,10 +25,6 @@ class TooLarge(InvalidArgument):
 
 class NotJson(InvalidArgument):
     http_status = 415
-
-
-class OutOfRange(InvalidArgument):
-    http_status = 416
 
 
 class Gone(TiflowError):
@@ -55,8 +43,7 @@ def error_response(error: TiflowError) -> Response:
     message = str(error)[:MESSAGE_CHARS_MAX].encode(errors="replace").decode()
     if isinstance(error, NotLeader) and not error.leader:
         message += "; GET /api/v1/raft shows the cause, and most reads work with consistency=stale"
-    named = _FIELD.fullmatch(message) if isinstance(error, InvalidArgument) else None
-    body = Error(error.code, message, (Detail(named[1], named[2]),) if named else (), request_id.get())
+    body = Error(error.code, message, request_id.get())
     headers = {"retry-after": "1"} if error.http_status in (429, 503) else {}
     if error.http_status == 401:
         headers["www-authenticate"] = "Bearer"

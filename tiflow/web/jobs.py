@@ -1,6 +1,7 @@
 """The routes for jobs and schedules that do more than pass on a request."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from random import SystemRandom
 from typing import Annotated, Any, Literal
@@ -43,7 +44,6 @@ class DryRun(Parameters, frozen=True):
 class JobQuery(Parameters, frozen=True):
     include_config: IncludeConfig = False
     wait: Annotated[str, Meta(description="wait up to this long, at most `30s`, for the end of the job")] = "0s"
-    after_revision: Annotated[api.Count, Meta(description="`wait` also ends when `revision` is higher")] = 0
 
 
 class TaskFilter(Paging, frozen=True):
@@ -51,14 +51,6 @@ class TaskFilter(Paging, frozen=True):
     state: tuple[Literal["waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped"], ...] = ()
     executor: str = ""
     start: Annotated[api.Count, Meta(description="the first index; needs `group`")] = 0
-
-
-class TimesQuery(Parameters, frozen=True):
-    count: Annotated[int, Meta(ge=1, le=100)] = 10
-
-
-class Times(Struct, frozen=True):
-    times_ms: tuple[int, ...]
 
 
 class ScheduleSettings(Parameters, frozen=True):
@@ -148,19 +140,25 @@ async def delete_job(call: Call) -> Empty:
 
 
 async def submit_job(call: Call) -> Job:
-    spec, token, now_ms = await _spec(call, call.body, "body"), call.token(), SystemClock().now_ms()
+    spec = await _spec(call, call.body, "body")
     if any(group.items_from for group in spec.groups):
         raise InvalidArgument(
             "items: only schedules can have items-glob or items-file here; send the items as a list"
         )
     if call.query.dry_run:
-        return job_view(await call.ask(api.CheckJob(replace(spec, id=spec.id or new_id(SystemRandom(), now_ms)))))
-    while not (spec.id or call.key):
+        id = spec.id or new_id(SystemRandom(), SystemClock().now_ms())
+        return job_view(await call.ask(api.CheckJob(replace(spec, id=id))))
+    return await start(call, spec.id, lambda id, token, now_ms: api.SubmitJob(replace(spec, id=id), token, now_ms))
+
+
+async def start(call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> Job:
+    """Start a job. `request` takes its id, a token and the time. Without `id`, the id comes from the idempotency key,
+    or is generated."""
+    token, now_ms = call.token(), SystemClock().now_ms()
+    while not (id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
-            return submitted(
-                await call.ask(api.SubmitJob(replace(spec, id=new_id(SystemRandom(), now_ms)), token, now_ms))
-            )
-    return submitted(await call.ask(api.SubmitJob(replace(spec, id=spec.id or f"k-{token[:20]}"), token, now_ms)))
+            return submitted(await call.ask(request(new_id(SystemRandom(), now_ms), token, now_ms)))
+    return submitted(await call.ask(request(id or f"k-{token[:20]}", token, now_ms)))
 
 
 def submitted(job: JobInfo) -> Job:
@@ -178,10 +176,6 @@ async def put_schedule(call: Call) -> ScheduleInfo:
     given |= {"replaces": bool(call.path), **call.path}
     del given["job"]
     return await call.ask(api.CreateSchedule(**given, spec=await _spec(call, job, "job"), token=call.token()))
-
-
-async def list_times(call: Call) -> Times:
-    return Times((await call.ask(api.GetSchedule(call.path["name"], call.query.count))).times_ms)
 
 
 async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:
@@ -205,9 +199,8 @@ async def get_job(call: Call) -> Job:
         with suppress(TimeoutError):
             without_rows = call.master.stream(api.WatchJob(id, from_row=1 << 53), call.by)
             async with asyncio.timeout(wait_ms / 1_000), aclosing(without_rows) as updates:
-                async for update in updates:
-                    if 0 < query.after_revision < update.job.revision:
-                        break
+                async for _ in updates:  # until the job has ended
+                    pass
     info = await call.ask(api.GetJob(id, query.include_config))
     job = await call.master.compute(lambda: job_view(info), call.by) if info.spec else job_view(info)
     return replace(job, waiting=None, members=None) if call.without_leader else job

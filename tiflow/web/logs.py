@@ -1,4 +1,4 @@
-"""The output of a task: as text, as a range of bytes, or as server-sent events."""
+"""The output of a task: as text, or as server-sent events."""
 
 import asyncio
 import codecs
@@ -17,12 +17,11 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.web.downloads import TEXT, kept_alive, read_executor
-from tiflow.web.errors import Gone, OutOfRange
+from tiflow.web.errors import Gone
 from tiflow.web.route import Call, Parameters, Stream
 
 EVENTS = "text/event-stream"
 POLL_S = 0.5
-_RANGE = re.compile(r"bytes=(?!-$)([0-9]{0,15})-([0-9]{0,15})")
 _EVENT_ID = re.compile(r"([0-9]{1,9})-([0-9]{0,15})-([0-9]{0,15})")  #: attempt, offsets in stdout and stderr
 _STREAMS = ("stdout", "stderr")
 
@@ -58,9 +57,6 @@ async def get_logs(call: Call) -> Stream:
     headers = {"cache-control": "no-store", "x-accel-buffering": "no"}
     if EVENTS in call.headers.get("accept", ""):
         return Stream(kept_alive(_events(call, request), b":\n\n"), EVENTS, headers)
-    wanted = _RANGE.fullmatch(call.headers.get("range", ""))
-    if wanted:
-        return await _range(call, request, wanted[1], wanted[2])
     parts = _text(call, request)
     return Stream(kept_alive(parts, b"") if query.follow else parts, TEXT, headers)
 
@@ -107,32 +103,6 @@ async def _text(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, No
     async with aclosing(_chunks(call, request)) as chunks:
         async for chunk in chunks:
             yield chunk.data
-
-
-async def _range(call: Call, request: pb.LogsRequest, first: str, last: str) -> Stream:
-    """Return a part of the log."""
-    if not request.stream or request.follow or request.tail_bytes or request.since_ms:
-        raise InvalidArgument("Range: needs stream=stdout or stream=stderr, without follow, tail_bytes and since_ms")
-    request.tail_bytes = 1
-    async with aclosing(_chunks(call, request)) as chunks:
-        tail = await anext(chunks, pb.LogChunk())
-    request.tail_bytes, request.attempt, size = 0, tail.attempt, tail.end
-    start = int(first) if first else max(0, size - int(last))
-    stop = min(size, int(last) + 1) if first and last else size
-    if start >= stop:
-        raise OutOfRange(f"Range = bytes={first}-{last}: is outside of the log, which has {size} bytes")
-    request.offsets[request.stream] = start
-
-    async def parts(position: int) -> AsyncGenerator[bytes, None]:
-        async with aclosing(_chunks(call, request)) as chunks:
-            while position < stop:
-                chunk = await anext(chunks, None)
-                if chunk is None or chunk.end - len(chunk.data) != position:
-                    raise Gone(f"the output at byte {position} was removed (log-bytes-max); read it without Range")
-                yield chunk.data[: stop - position]
-                position = chunk.end
-
-    return Stream(parts(start), TEXT, {"content-range": f"bytes {start}-{stop - 1}/{size}"}, 206)
 
 
 async def _events(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:

@@ -97,8 +97,6 @@ def _operation(route: RestRoute, query: dict[str, Any], schema_of: dict[Any, Any
     else:
         errors += [413, 415, 504]
     answers = ({200: route.answer} if route.answer else {}) | dict.fromkeys(sorted(errors), Error)
-    if 416 in errors:  # it takes the header Range
-        answers[206] = route.answer
     operation: dict[str, Any] = {
         "operationId": "_".join(re.findall(r"\w+", f"{route.method.lower()} {route.path.replace('{', 'by ')}")),
         "summary": route.summary,

@@ -3,12 +3,12 @@
 import json
 import os
 import pty
+import re
 import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from datetime import datetime
-from itertools import pairwise
 from pathlib import Path
 
 import click
@@ -76,11 +76,6 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
         *["failed"] * 4,
         *["succeeded"] * 2,
     ]
-    job("history j --chrome trace.json")
-    events = [one for one in json.loads(Path("trace.json").read_text())["traceEvents"] if one["ph"] == "X"]
-    assert len(events) == 6
-    for one, later in pairwise(sorted(events, key=lambda one: (one["tid"], one["ts"]))):
-        assert one["tid"] != later["tid"] or one["ts"] + one["dur"] <= later["ts"]
 
     assert job("run -d --from j --id copy")[0] == "copy\n"
     followed = job("logs copy --all -f --stdout")[0].splitlines()
@@ -90,8 +85,12 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
 
 def test_a_command_prints_the_output_of_all_its_attempts(job: Job):
     assert job("run -- echo -n --json")[0] == "--json"
-    assert job("run --set retries=1 --set backoff=1ms -- sh -c 'echo try; exit 3'", 1)[0] == "try\ntry\n"
-    assert sorted(job("run --set count=2 -- echo {index}")[0].splitlines()) == ["[main/0] 0", "[main/1] 1"]
+    out, err = job("run --id tries --set retries=1 --set backoff=1ms -- sh -c 'echo try; exit 3'", 1)
+    assert out == "try\ntry\n"
+    assert re.fullmatch(r"started job tries\njob tries failed after \S+: .*exit code 3\n", err)
+    lines = ["[main/0] 0", "[main/1] 1"]
+    assert sorted(job("run --id two --set count=2 -- echo {index}")[0].splitlines()) == lines
+    assert job("logs two")[0].splitlines() == lines
 
 
 @pytest.mark.tier(2)
@@ -129,7 +128,7 @@ def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, mo
     assert "write -o json" in job("run job.toml --id gpu --output json", 2)[1]
     assert job("run job.toml --id gpu --set gpu=1 --detach") == ("gpu\n", "")
     job("run -d job.toml --id gpu --dry-run", 4)
-    assert "main/0 to main/3; choose one with --task" in job("logs gpu", 2)[1]
+    assert job("logs gpu") == ("", "these tasks have no output\n")
 
     said: list[str] = []
     monkeypatch.setattr(results, "FIRST_EXPLANATION_S", 0)

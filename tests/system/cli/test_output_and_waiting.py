@@ -64,11 +64,10 @@ def test_output_does_not_replace_links_and_pipes(run: Run, monkeypatch: pytest.M
     assert b"findings.json" in gzip.decompress(run("doctor --bundle -")[0])
 
 
-def test_a_dash_is_stdout_or_refused(run: Run):
-    assert run("job history done --chrome -")[0].startswith(b'{"traceEvents"')
+def test_an_empty_name_and_a_dash_are_refused(run: Run):
     for line in ("cluster backup", "cluster backup --offline data", "job files done --to"):
         assert b"cannot be stdout" in run(f"{line} -", 2)[1]
-    for line in ("doctor --bundle", "job results done --output", "job files done --to", "job history done --chrome"):
+    for line in ("doctor --bundle", "job results done --output", "job files done --to"):
         assert b"is empty" in run(f"{line} ''", 2)[1]
     run("job run job.toml --output - -o yaml --dry-run", 2)
 

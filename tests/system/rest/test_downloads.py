@@ -43,7 +43,7 @@ def get(cluster: Cluster, path: str, status: int = 200, **headers: str) -> bytes
     return body
 
 
-def test_logs_are_followed_resumed_and_read_in_ranges(cluster, tmp_path):
+def test_logs_are_followed_and_resumed(cluster, tmp_path):
     os.mkfifo(gate := tmp_path / "gate")
     job = cluster.client().command(["sh", "-c", rf"printf 'one \303'; cat {gate}; echo error >&2"])
     path = f"jobs/{job.id}/logs"
@@ -60,9 +60,6 @@ def test_logs_are_followed_resumed_and_read_in_ranges(cluster, tmp_path):
         'id: 1-10-\ndata: {"stream":"stdout","attempt":1,"data":"ä two"}\n\nevent: end\ndata: {}\n\n'
     )
     assert get(cluster, f"{path}?stream=stderr&tail_bytes=3") == b"or\n"
-    for wanted, part in (("1-2", b"ne"), ("7-", b"two"), ("-2", b"wo"), ("9-99", b"o")):
-        assert get(cluster, f"{path}?stream=stdout", 206, range=f"bytes={wanted}") == part
-    get(cluster, f"{path}?stream=stdout", 416, range="bytes=10-")
     assert b"the group has 1 tasks" in get(cluster, f"{path}?task=1", 404)
     assert b"only 1 attempts" in get(cluster, f"{path}?attempt=2", 404)
 

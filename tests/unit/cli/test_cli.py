@@ -193,14 +193,6 @@ def test_an_interrupt_is_quiet(run: Run, monkeypatch: pytest.MonkeyPatch):
     assert run("job", "get", "j7") == (130, "", "\n")
 
 
-def test_shows_the_timings(run: Run):
-    code, out, _ = run("master", "--print-timings", "--json")
-
-    assert code == 0
-    assert {"name": "keepalive-ttl", "ms": 5000}.items() <= json.loads(out)[7].items()
-    assert "keepalive-ttl" in run("master", "--print-timings")[1]
-
-
 def test_shows_the_version_and_completes(run: Run):
     assert run("--version")[1] == f"{__version__}\n"
     assert "_TIFLOW_COMPLETE=zsh_complete" in run("--completion", "zsh")[1]

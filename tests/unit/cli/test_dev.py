@@ -85,7 +85,7 @@ def test_the_next_commands_need_no_address_if_the_first_master_has_the_default_p
     assert (used, Client()._masters.addresses) == ([3, 1, 1], ("127.0.0.1:10240",))
     assert "export" not in shown[0] + shown[1]
     addresses = "127.0.0.1:20000,127.0.0.1:20002,127.0.0.1:20004"
-    assert f"    export TIFLOW_MASTER_ADDRS={addresses}\n    {dev._program()} executor list" in shown[2]
+    assert f"    export TIFLOW_MASTER_ADDRS={addresses}\n    {dev._program()} job run -- echo hello" in shown[2]
 
 
 def test_a_directory_keeps_its_addresses(tmp_path: Path):

@@ -64,7 +64,7 @@ def test_the_command_line_overrides_the_file(tmp_path: Path):
 def test_an_option_that_is_not_given_keeps_the_value_of_the_file(command: click.Command, load: Any):
     file = str(ROOT / "tests" / "unit" / "config" / f"{command.name}.toml")
     given = command.make_context(str(command.name), ["--config", file], resilient_parsing=True).params
-    for name in ("config", "print_timings", "restore_from_metadata"):
+    for name in ("config", "restore_from_metadata"):
         given.pop(name, None)
 
     assert load(file, **given) == load(file)
@@ -202,9 +202,9 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[labels]\nzone = 1", {}, ['labels = {"zone": 1}', "must be a string"]),
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
         ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
-        ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "64KiB"]),
+        ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "between 65536 and"]),
         ("[worker]\npreload = ['a b']", {}, ['worker.preload = "a b"', "must be the name of a module"]),
-        ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "0 (unlimited)"]),
+        ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "between 0 and"]),
         ("[worker]\ngrowth-max = '1XB'", {}, ['worker.growth-max = "1XB"', "is not a size"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
@@ -271,15 +271,6 @@ def test_a_warning_if_each_master_has_its_own_metadata(tmp_path: Path, peers: st
     shown = metadata_warning(load_master(file, addr="127.0.0.1:1", peers=peers, insecure=True))
 
     assert shown is None if warning is None else warning in str(shown)
-
-
-def test_the_timings_contain_the_lease_of_the_leader():
-    config = load_master(None)
-
-    table = {name: ms for name, ms, _ in config.timings().table()}
-
-    assert table["worst election"] == config.timings().worst_election_ms == 1_300
-    assert table["lease as the leader sees it"] == 6_000
 
 
 def test_a_data_directory_that_is_not_writable(tmp_path: Path):

@@ -1,16 +1,12 @@
 """`tiflow audit`."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import Duration
 from tiflow.cli.common.output import echo, local_time, print_data, print_record, print_table, shows_data
-
-if TYPE_CHECKING:
-    from tiflow.security.audit import AuditCheck, AuditLine
+from tiflow.security.audit import AuditCheck, AuditLine
 
 
 @command()
@@ -54,14 +50,14 @@ def _verify() -> int:
     return int(any(one.problems for one in checks))
 
 
-def _state(check: "AuditCheck") -> str:
+def _state(check: AuditCheck) -> str:
     state = "; ".join(check.problems) or "intact"
     if check.power_cuts:
         state += f" (power cuts that may have lost lines: {check.power_cuts})"
     return state
 
 
-def _row(line: "AuditLine") -> list[str]:
+def _row(line: AuditLine) -> list[str]:
     who = line.principal if line.kind == "user" else f"{line.kind} {line.principal}".strip()
     outcome = line.outcome + f" ({line.count} times)" * (line.count > 1)
     cells = (

@@ -8,7 +8,7 @@ from tiflow.cli.access.token import ROLE, projects_option
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import timeout_option
-from tiflow.cli.common.output import echo, print_data, print_fields
+from tiflow.cli.common.output import echo, print_data, print_fields, print_outcome
 from tiflow.cli.common.paths import OutputPath, hide_from_tasks
 from tiflow.errors import InvalidArgument
 
@@ -131,10 +131,10 @@ def revoke(name: str) -> None:
         echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
     if not (is_executor or tokens):
         echo(f"warning: no executor has the name {name}; if it is that of a user, check its spelling", err=True)
-    if not print_data({"name": name, "revocation": number}):
-        echo(
-            f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`"
-        )
+    print_outcome(
+        {"name": name, "revocation": number},
+        f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`",
+    )
 
 
 @cert.command()
@@ -182,8 +182,7 @@ def rotate(
             "masters and executors use the new CA. Now give each client a new token, and replace its ca.pem and its "
             f"certificate if it has them. Then run `tiflow cert rotate {directory} --finish`"
         )
-    if not print_data({"authority": fingerprint}):
-        echo(message)
+    print_outcome({"authority": fingerprint}, message)
 
 
 def _show(paths: dict[str, str]) -> None:

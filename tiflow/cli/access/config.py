@@ -12,9 +12,9 @@ from tiflow.base.values import is_local_address, parse_addresses
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.names import PROJECT
 from tiflow.cli.common.options import complete_context
-from tiflow.cli.common.output import echo, note, print_data, print_table
+from tiflow.cli.common.output import echo, note, print_data, print_outcome, print_table
 from tiflow.cli.common.paths import hide_from_tasks
-from tiflow.cli.common.several import Deleted, for_each
+from tiflow.cli.common.several import delete_each
 from tiflow.client.contexts import PATHS, Config, Context, check_context, edit_config, read_config
 from tiflow.client.target import choose
 from tiflow.errors import InvalidArgument, NotFound
@@ -41,7 +41,7 @@ def config() -> None:
     """Save clusters with their credentials as contexts, and switch between them.
 
     \b
-    Commands and tiflow.Client use the first of:
+    Commands and tiflow.connect() use the first of:
       1. --context or --master-addrs
       2. $TIFLOW_CONTEXT or $TIFLOW_MASTER_ADDRS
       3. the current context, in ~/.config/tiflow/config.toml
@@ -148,8 +148,9 @@ def use_context(name: str | None, none: bool) -> None:
             _info(read_config(), name)
             document["current-context"] = name
     info = None if name is None else _info(read_config(), name)
-    if not print_data(info):
-        echo(f"the current context is {name}: {', '.join(info.master_addrs)}" if info else "no context is current")
+    print_outcome(
+        info, f"the current context is {name}: {', '.join(info.master_addrs)}" if info else "no context is current"
+    )
     _warn_if_overridden(name or "")
 
 
@@ -179,16 +180,15 @@ def delete_context(names: tuple[str, ...]) -> int:
     Example: tiflow config delete-context staging
     """
 
-    def delete(name: str) -> Deleted:
+    def delete(name: str) -> None:
         with edit_config() as document:
             if document.get("contexts", {}).pop(name, None) is None:
                 raise _not_found(name)
             if document.get("current-context") == name:
                 del document["current-context"]
                 echo(f"warning: {name} was the current context; now there is none", err=True)
-        return Deleted(name)
 
-    return for_each(names, delete, lambda one: echo(f"deleted context {one.name}"))
+    return delete_each(names, delete, "context")
 
 
 def _info(saved: Config, name: str) -> ContextInfo:

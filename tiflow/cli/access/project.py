@@ -1,7 +1,6 @@
 """`tiflow project`: quotas and shares of the slots."""
 
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
@@ -9,11 +8,9 @@ from tiflow.base.terminal import known_size
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import PROJECT
-from tiflow.cli.common.output import echo, print_data, print_table
-from tiflow.cli.common.several import Deleted, for_each
-
-if TYPE_CHECKING:
-    from tiflow.views.records import ProjectInfo
+from tiflow.cli.common.output import print_data, print_table
+from tiflow.cli.common.several import delete_each
+from tiflow.views.records import ProjectInfo
 
 QUOTA = click.IntRange(0, 1_000_000_000)
 
@@ -104,15 +101,10 @@ def delete(names: tuple[str, ...], yes: bool) -> int:
         question = f"Delete {', '.join(names)} for good, with all tokens, secrets, schedules, jobs and results?"
         if not click.confirm(question, err=True):
             raise click.ClickException("not confirmed; nothing has changed")
-
-    def delete_one(name: str) -> Deleted:
-        connect().projects.delete(name)
-        return Deleted(name)
-
-    return for_each(names, delete_one, lambda one: echo(f"deleted project {one.name}"))
+    return delete_each(names, connect().projects.delete, "project")
 
 
-def _show(projects: "list[ProjectInfo]", value: object) -> None:
+def _show(projects: list[ProjectInfo], value: object) -> None:
     if print_data(value):
         return
     print_table(

@@ -8,8 +8,8 @@ from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import SECRET
 from tiflow.cli.common.options import timeout_option
-from tiflow.cli.common.output import echo, print_data, print_table, when
-from tiflow.cli.common.several import Deleted, for_each
+from tiflow.cli.common.output import print_data, print_outcome, print_table, when
+from tiflow.cli.common.several import delete_each
 
 
 @click.group(cls=Group)
@@ -49,8 +49,7 @@ def put(name: str) -> None:
     else:
         value = value_of(sys.stdin.buffer.read(SECRET_BYTES_MAX + 2), "stdin")
     info = connect().secrets.put(name, value)
-    if not print_data(info):
-        echo(f"secret {name} is stored")
+    print_outcome(info, f"secret {name} is stored")
 
 
 @secret.command(name="list", reads=True)
@@ -74,12 +73,7 @@ def delete(names: tuple[str, ...]) -> int:
     \b
     Example: tiflow secret delete payroll/db
     """
-
-    def delete_one(name: str) -> Deleted:
-        connect().secrets.delete(name)
-        return Deleted(name)
-
-    return for_each(names, delete_one, lambda one: echo(f"secret {one.name} is deleted"))
+    return delete_each(names, connect().secrets.delete, "secret")
 
 
 @secret.command(name="rotate-key")
@@ -96,5 +90,7 @@ def rotate_key(timeout_s: float | None) -> None:
     from tiflow.cli.access.rotation import Rotation
 
     key_id = Rotation(connect()._masters, timeout_s).rotate_secret_key()
-    if not print_data({"key": key_id}):
-        echo(f"all secrets use the new key; keep a copy of secret-keys/{key_id}, because new backups need it")
+    print_outcome(
+        {"key": key_id},
+        f"all secrets use the new key; keep a copy of secret-keys/{key_id}, because new backups need it",
+    )

@@ -4,18 +4,15 @@ import os
 import stat
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import click
 
 from tiflow.cli.common.command import Group, command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import PROJECT, TOKEN
-from tiflow.cli.common.output import echo, print_data, print_fields, print_table, when
+from tiflow.cli.common.output import echo, print_data, print_fields, print_outcome, print_table, when
 from tiflow.cli.common.several import for_each
-
-if TYPE_CHECKING:
-    from tiflow.security.tokens import TokenInfo
+from tiflow.security.tokens import TokenInfo
 
 ROLE = click.Choice(("viewer", "submitter", "operator", "admin", "metrics"))
 projects_option = click.option(
@@ -101,8 +98,7 @@ def print_token(text: str) -> None:
         found = os.fstat(sys.stdout.fileno())
         if sys.platform != "win32" and stat.S_ISREG(found.st_mode) and not found.st_size:
             os.fchmod(sys.stdout.fileno(), found.st_mode & 0o700)
-    if not print_data({"id": parse(text)[0], "token": text}, [text]):
-        echo(text)
+    print_outcome({"id": parse(text)[0], "token": text}, text, [text])
 
 
 @token.command(name="list", reads=True)
@@ -157,7 +153,7 @@ def whoami() -> None:
     )
 
 
-def _row(one: "TokenInfo") -> tuple[str, ...]:
+def _row(one: TokenInfo) -> tuple[str, ...]:
     times = _expiry(one.expires_at_ms), when(one.created_at_ms)
     return one.id, one.name, one.role, ",".join(one.projects) or "*", one.state, *times, one.by
 

@@ -1,17 +1,14 @@
 """`tiflow cluster`: the maintenance of the cluster."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from tiflow.cli.admin.backup import backup, restore
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.output import echo, print_data, print_fields
-from tiflow.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    pass
+from tiflow.cli.common.options import Duration
+from tiflow.cli.common.output import print_data, print_fields, print_outcome
+from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
+from tiflow.views.alerts import describe_hold
 
 
 @click.group(cls=Group)
@@ -34,8 +31,7 @@ def finalize_upgrade() -> None:
     Example: tiflow cluster finalize-upgrade
     """
     format = connect().admin.finalize_upgrade()
-    if not print_data({"format": format}):
-        echo(f"the upgrade is final: the cluster uses format {format}")
+    print_outcome({"format": format}, f"the upgrade is final: the cluster uses format {format}")
 
 
 @cluster.command("close-joining")
@@ -49,8 +45,10 @@ def close_joining() -> None:
     Example: tiflow cluster close-joining
     """
     connect().admin.close_joining()
-    if not print_data({"joining": "closed"}):
-        echo("joining is closed: new executors need a token from `tiflow token create --role executor`")
+    print_outcome(
+        {"joining": "closed"},
+        "joining is closed: new executors need a token from `tiflow token create --role executor`",
+    )
 
 
 cluster.add_command(backup)
@@ -58,26 +56,19 @@ cluster.add_command(restore)
 
 
 @cluster.command()
-@click.argument("duration")
+@click.argument("duration", type=Duration(HOLD_MS_MIN, HOLD_MS_MAX))
 @click.option("--new-masters", metavar="HOST:PORT,...", multiple=True, help="Addresses of the future masters.")
-def hold(duration: str, new_masters: tuple[str, ...]) -> int:
+def hold(duration: float, new_masters: tuple[str, ...]) -> int:
     """Keep tasks running while all masters are stopped.
 
     For DURATION (at most 1h), executors keep their tasks without a leader, and no master places them elsewhere, even
     if their machine dies. A hold can be extended, but not ended early. The exit code is 1 if an executor has not
-    confirmed it within 10 s.
+    confirmed it within 15 s.
 
     \b
     Example: tiflow cluster hold 10m --new-masters ip0:10240,ip1:10240,ip2:10240
     """
-    from tiflow.base.values import parse_duration_ms
-    from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
-    from tiflow.views.alerts import describe_hold
-
-    duration_ms = parse_duration_ms(duration, "DURATION")
-    if not HOLD_MS_MIN <= duration_ms <= HOLD_MS_MAX:
-        raise InvalidArgument(f"DURATION = {duration}: must be between 1s and 1h")
-    info = connect().admin.hold(duration_ms / 1_000, new_masters=new_masters)
+    info = connect().admin.hold(duration, new_masters=new_masters)
     if not print_data(info):
         names = ", ".join(info.unconfirmed)
         print_fields(

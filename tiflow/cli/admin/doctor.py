@@ -1,21 +1,19 @@
 """`tiflow doctor`: checks the cluster, its machines and this client."""
 
+import shutil
 import sys
 import textwrap
 from collections import Counter
-from typing import TYPE_CHECKING
 
 import click
 
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import byte_printer, echo, is_wide, note, print_data
+from tiflow.cli.common.output import byte_printer, echo, is_live, is_wide, note, print_data
 from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import TiflowError
-
-if TYPE_CHECKING:
-    from tiflow.views.diagnosis import Diagnosis, Finding
+from tiflow.views.diagnosis import Diagnosis, Finding
 
 WIDTH = 100
 WHERE_CHARS_MAX = 16
@@ -61,7 +59,7 @@ def doctor(bundle: str | None, data_dir: str | None) -> int:
     return 0 if found.healthy else 1
 
 
-def _diagnose(data_dir: str, bundle: str) -> "Diagnosis":
+def _diagnose(data_dir: str, bundle: str) -> Diagnosis:
     try:
         client = connect()
     except TiflowError as error:
@@ -71,7 +69,7 @@ def _diagnose(data_dir: str, bundle: str) -> "Diagnosis":
     return client.admin.diagnose(data_dir=data_dir, bundle=bundle)
 
 
-def _print_bundle(data_dir: str) -> "Diagnosis":
+def _print_bundle(data_dir: str) -> Diagnosis:
     from tempfile import TemporaryDirectory
 
     if sys.stdout.isatty() or given().watch or given().format != "table":
@@ -83,13 +81,14 @@ def _print_bundle(data_dir: str) -> "Diagnosis":
     return found
 
 
-def _show(findings: "tuple[Finding, ...]") -> None:
+def _show(findings: tuple[Finding, ...]) -> None:
     places = [_where(one) for one in findings]
     where_chars = max(map(len, places))
+    line_chars = min(WIDTH, shutil.get_terminal_size().columns) if is_live() else WIDTH
 
     def line(status: str, check: str, where: str, texts: list[str], *, bold: bool) -> None:
         start = f"{status:<7}  {check:<11}  {where:<{where_chars}}  "
-        width = 10_000 if is_wide() else WIDTH - len(start)
+        width = 10_000 if is_wide() else max(20, line_chars - len(start))
         for text in texts:
             for part in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False):
                 echo(start + part, bold=bold)
@@ -114,11 +113,11 @@ def _show(findings: "tuple[Finding, ...]") -> None:
     echo(f"{counts['fail']} failed, {warnings}, {unknown}{counts['ok']} ok", bold=True)
 
 
-def _names(finding: "Finding") -> str:
+def _names(finding: Finding) -> str:
     return ", ".join(finding.names)
 
 
-def _where(finding: "Finding") -> str:
+def _where(finding: Finding) -> str:
     kind, count = finding.kind, len(finding.names)
     if not count:
         return {"cluster": "cluster", "client": "this client", "machine": "this machine"}.get(kind, f"{kind}s")

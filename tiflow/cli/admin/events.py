@@ -1,7 +1,6 @@
 """`tiflow events`: the changes in the cluster."""
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,9 +9,7 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo_parts, end_with_reader, is_wide, note, print_data, print_record, when
-
-if TYPE_CHECKING:
-    from tiflow.views.events import ClusterEvent
+from tiflow.views.events import ClusterEvent
 
 _LEVELS = {
     **dict.fromkeys(("failed", "lost", "blocked", "disconnected"), "critical"),
@@ -56,7 +53,7 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
             note(f"these are the last {tail} events; --tail shows more")
 
 
-def _show(event: "ClusterEvent") -> None:
+def _show(event: ClusterEvent) -> None:
     """There is no table, because the widths of later events are unknown."""
     if is_wide() or given().utc:
         at = when(event.at_ms)

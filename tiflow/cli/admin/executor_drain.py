@@ -157,6 +157,6 @@ def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, E
     from tiflow.client.job import task_ends
 
     for job in jobs:
-        if job.result_rows and job.type != "calls":  # a pool fetches its results at once
+        if job.result_rows and job.type != "calls":  # the client of `submit` fetches its results at once
             with suppress(NotFound):  # deleted in the meantime
                 yield from ((job.id, row) for row in task_ends(client.job(job.id, uid=job.uid)))

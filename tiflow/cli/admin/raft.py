@@ -1,7 +1,6 @@
 """`tiflow raft`: the Raft group of the masters."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,11 +9,9 @@ from tiflow.cli.admin.raft_log import log
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import MASTER
-from tiflow.cli.common.output import echo, note, print_data, print_table, span
+from tiflow.cli.common.output import echo, note, print_data, print_outcome, print_table, span
 from tiflow.views.health import can_vote, diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
-
-if TYPE_CHECKING:
-    from tiflow.views.records import MasterInfo
+from tiflow.views.records import MasterInfo
 
 
 @click.group(cls=Group)
@@ -73,8 +70,7 @@ def transfer(to: str) -> None:
       tiflow raft transfer
     """
     leader = connect().admin.transfer_leadership(to)
-    if not print_data({"leader": leader}):
-        echo(f"{leader} is the leader")
+    print_outcome({"leader": leader}, f"{leader} is the leader")
 
 
 @raft.command()
@@ -96,12 +92,12 @@ HEADERS = ("NAME", "ADDRESS", "ROLE", "TERM", "LEADER", "LAG", "DISK", "CONTACT"
 WIDE = ("COMMIT", "APPLIED", "MATCH", "LOG", "DATA", "SNAPSHOT", "CLOCK", "VERSION")
 
 
-def print_masters(masters: Sequence["MasterInfo"]) -> None:
+def print_masters(masters: Sequence[MasterInfo]) -> None:
     rows = (_cells(master, masters) for master in masters)
     print_table(HEADERS + WIDE, [[row.get(name, "-") for name in HEADERS + WIDE] for row in rows], WIDE)
 
 
-def _cells(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> dict[str, object]:
+def _cells(master: MasterInfo, masters: Sequence[MasterInfo]) -> dict[str, object]:
     """Return the cells that are known. Masters know each other by address, and a single one knows itself by name."""
     leader = leader_of(masters)
     cells: dict[str, object] = {"NAME": master.name, "ADDRESS": master.address, "ROLE": role_of(master, masters)}

@@ -24,10 +24,8 @@ _HABITS = {
 #: commands that users may expect, and the command lines that do the same
 _ELSEWHERE = {
     **dict.fromkeys(("run", "submit", "job start"), "job run"),
-    **dict.fromkeys(("job explain", "job errors", "job steps", "job checkpoints"), "job get"),
-    **dict.fromkeys(("job events", "job story"), "job history"),
+    "job events": "job history",
     **dict.fromkeys(("schedule create", "schedule update"), "deploy FILE"),
-    **dict.fromkeys(("schedule next", "schedule runs"), "schedule get"),
     **dict.fromkeys(("config view", "config current-context"), "config list"),
     **dict.fromkeys(("ps", "jobs"), "job list"),
     "logs": "job logs",
@@ -35,21 +33,10 @@ _ELSEWHERE = {
     "version": "--version",
     "completion": "--completion SHELL",
     "job submit": "job run --detach",
-    "job clone": "job run --from ID",
-    "job attempts": "job history ID --task N",
-    "job timeline": "job history ID --chart",
     "job restart": "job retry",
-    "job ask": "job signal",
-    "cluster status": "status -o wide",
-    "raft backup": "cluster backup --offline",
-    "raft restore": "cluster restore",
-    "executor tasks": "executor get",
-    "executor log": "executor get NAME --log",
+    "cluster status": "status",
     "executor undrain": "executor drain --undo",
-    "executor token": "token create NAME --role executor",
-    "token generate": "token create --offline",
     "project get": "project list",
-    "metadata status": "metadata migrate --check",
 }
 PROJECT_HINT = "write PROJECT:ID for a job or schedule of another project, or set TIFLOW_PROJECT"
 

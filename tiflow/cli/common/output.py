@@ -127,6 +127,12 @@ def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
     return True
 
 
+def print_outcome(value: Any, text: str, names: Iterable[object] | None = None) -> None:
+    """Print what a command has done: `value` for programs, as `print_data` does, or else `text`."""
+    if not print_data(value, names):
+        echo(text)
+
+
 def print_record(value: Any, name: object = None) -> bool:
     """Like `print_data`, for one value of a stream: in JSON it is a line, and in YAML a document."""
     if given().format == "yaml":

@@ -58,3 +58,13 @@ def for_each(
         if values or (is_list and is_complete):  # an empty list would say that there are none
             print_data(values if is_list else values[0])
     return code
+
+
+def delete_each(names: Iterable[str], delete: Callable[[str], None], noun: str) -> int:
+    """Call `delete` for each name, as `for_each` does. `noun` says what is deleted, for example "project"."""
+
+    def delete_one(name: str) -> Deleted:
+        delete(name)
+        return Deleted(name)
+
+    return for_each(names, delete_one, lambda one: echo(f"deleted {noun} {one.name}"))

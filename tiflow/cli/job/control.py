@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,11 +18,9 @@ from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
 from tiflow.cli.job.text import verdict
+from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
-
-if TYPE_CHECKING:
-    from tiflow.client.job import Job
-    from tiflow.views.records import JobInfo
+from tiflow.views.records import JobInfo
 
 CANCEL = Action("cancel", ("waiting", "running", "pausing", "paused"))
 PAUSE = Action("pause", ("waiting", "running"))
@@ -46,7 +44,7 @@ def cancel(reason: str, **options: Any) -> int:
       tiflow job list --search test- -q | tiflow job cancel -
     """
 
-    def outcome(job: "JobInfo") -> str:
+    def outcome(job: JobInfo) -> str:
         if job.state in ("succeeded", "failed"):
             return f"job {job.id} had already {job.state}, so nothing has changed"
         return _state(job)
@@ -83,7 +81,7 @@ def resume(reason: str, **options: Any) -> int:
       tiflow job resume --all --label db=orders
     """
 
-    def change(job: "Job[Any]") -> "JobInfo":
+    def change(job: Job[Any]) -> JobInfo:
         info = job.resume(reason=reason)
         if info.state in ("failed", "canceled"):
             raise FailedPrecondition(
@@ -122,7 +120,7 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
         group = task.of(group).group
     selection, retried = select(RETRY, **options), []
 
-    def change(job: "Job[Any]") -> "JobInfo":
+    def change(job: Job[Any]) -> JobInfo:
         info = job.retry(group=group, tasks=[task.index for task in tasks])
         retried.append(connect().job(info.id, uid=info.uid))
         return info
@@ -147,7 +145,7 @@ def delete(**options: Any) -> int:
     """
     from tiflow.views.records import DeletedJob
 
-    def change(job: "Job[Any]") -> DeletedJob:
+    def change(job: Job[Any]) -> DeletedJob:
         job.delete()
         return DeletedJob(job.id)
 
@@ -177,11 +175,11 @@ class _TimedOut(TiflowError):
     exit_code = OutcomeUnknown.exit_code
 
 
-def _wait(jobs: "Sequence[Job[Any]]", as_list: bool, timeout_s: float | None) -> int:
+def _wait(jobs: Sequence[Job[Any]], as_list: bool, timeout_s: float | None) -> int:
     outlast_outages(timeout_s)
     by_id, began_s, states = {job.id: job for job in jobs}, time.monotonic(), set()
 
-    def ended(id: str) -> "JobInfo":
+    def ended(id: str) -> JobInfo:
         from tiflow.client.display.progress import how_far
 
         job = by_id[id]
@@ -200,5 +198,5 @@ def _wait(jobs: "Sequence[Job[Any]]", as_list: bool, timeout_s: float | None) ->
     return code or int(not states <= {"succeeded"})
 
 
-def _state(job: "JobInfo") -> str:
+def _state(job: JobInfo) -> str:
     return f"job {job.id} is {job.state}"

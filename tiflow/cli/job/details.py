@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -15,11 +15,9 @@ from tiflow.cli.common.output import echo, is_wide, note, print_fields, print_ta
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.records import JobDescription
 from tiflow.cli.job.text import cell, cell_text, task_name, took
-
-if TYPE_CHECKING:
-    from tiflow.views.attempts import ErrorGroup, JobDetails
-    from tiflow.views.records import FollowUpInfo, JobInfo
-    from tiflow.views.steps import JobSteps, StepInfo
+from tiflow.views.attempts import ErrorGroup, JobDetails
+from tiflow.views.records import FollowUpInfo, JobInfo
+from tiflow.views.steps import JobSteps, StepInfo
 
 SHOWN_MEMBERS, SHOWN_CHECKPOINTS, SHOWN_ERRORS, SHOWN_EXECUTORS = 100, 20, 5, 3
 LAST_STEPS, PAGE_STEPS = 20, 1_000
@@ -49,7 +47,7 @@ def get(job_ids: tuple[str, ...], spec: bool, steps_from: int | None) -> int:
     if spec:
         return for_each(job_ids, _describe, _show_spec, spaced=True)
 
-    def read(id: str) -> "JobDetails":
+    def read(id: str) -> JobDetails:
         from msgspec.structs import replace
 
         info = connect().job(id).info(details=True, steps_from=steps_from or -LAST_STEPS, steps_limit=PAGE_STEPS)
@@ -70,7 +68,7 @@ def _describe(id: str) -> JobDescription:
     return JobDescription(id, shown, masked_config(master_of(spec)) if spec.framework else None)
 
 
-def _show_job(info: "JobDetails") -> None:
+def _show_job(info: JobDetails) -> None:
     from tiflow.views.job_status import JobStatus
 
     status = JobStatus.of(info)
@@ -107,14 +105,14 @@ def _show_job(info: "JobDetails") -> None:
         _show_groups(info)
     _show_conditions(info)
     _show_checkpoints(info)
-    if info.failed and not (info.durable or info.long_running):
+    if info.failed and not info.has_members:
         echo()
     print_errors(info, err=False)
 
 
-def print_errors(info: "JobDetails", *, err: bool) -> None:
+def print_errors(info: JobDetails, *, err: bool) -> None:
     """Print the failed tasks of a job grouped by their errors, and the command that shows their output."""
-    if info.durable or info.long_running:  # the error of the job says more, and steps may fail harmlessly
+    if info.has_members:  # the error of the job says more, and steps may fail harmlessly
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
         return
@@ -130,7 +128,7 @@ def print_errors(info: "JobDetails", *, err: bool) -> None:
         note(f"to see the output: tiflow job logs {info.id} --task {task_name(shown[0])}")
 
 
-def _places(error: "ErrorGroup") -> str:
+def _places(error: ErrorGroup) -> str:
     most = list(error.executors.items())[:SHOWN_EXECUTORS]
     if len(most) == 1:
         return f"on {most[0][0]}" if error.count == 1 else f"all on {most[0][0]}"
@@ -140,7 +138,7 @@ def _places(error: "ErrorGroup") -> str:
     return ", ".join(places)
 
 
-def _show_groups(info: "JobInfo") -> None:
+def _show_groups(info: JobInfo) -> None:
     print_table(
         ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
         [
@@ -161,7 +159,7 @@ def _show_groups(info: "JobInfo") -> None:
     )
 
 
-def _show_conditions(info: "JobInfo") -> None:
+def _show_conditions(info: JobInfo) -> None:
     for reason in info.explanations:
         if reason.executors and reason.filters and not reason.candidates:
             echo()
@@ -172,7 +170,7 @@ def _show_conditions(info: "JobInfo") -> None:
             )
 
 
-def _show_checkpoints(info: "JobDetails") -> None:
+def _show_checkpoints(info: JobDetails) -> None:
     shown = info.checkpoints if is_wide() else info.checkpoints[:SHOWN_CHECKPOINTS]
     if shown:
         echo()
@@ -182,7 +180,7 @@ def _show_checkpoints(info: "JobDetails") -> None:
         echo(f"… {len(info.checkpoints)} in total; -o wide shows all")
 
 
-def _show_steps(job_id: str, page: "JobSteps") -> None:
+def _show_steps(job_id: str, page: JobSteps) -> None:
     print_table(
         ("STEP", "KIND", "NAME", "STATE", "ATTEMPT", "TASK", "LINE", "BEGAN", "TOOK", "RESULT"),
         [
@@ -208,15 +206,15 @@ def _show_steps(job_id: str, page: "JobSteps") -> None:
         echo("signals not taken yet: " + ", ".join(f"{name} ({count})" for name, count in page.signals.items()))
 
 
-def _step_took(step: "StepInfo") -> str:
+def _step_took(step: StepInfo) -> str:
     """A step that was recorded together with its outcome has no duration."""
     took_ms = (step.ended_at_ms or step.began_at_ms) - step.began_at_ms
     return span(took_ms / 1_000) if took_ms else "-"
 
 
-def _step_result(step: "StepInfo") -> str:
+def _step_result(step: StepInfo) -> str:
     if step.due_at_ms:
-        return f"{'times out' if step.kind == 'signal' else 'ends'} {when(step.due_at_ms)}"
+        return f"ends {when(step.due_at_ms)}"
     return step.error or step.preview or (f"({size(step.size_bytes)})" if step.size_bytes else "-")
 
 
@@ -236,7 +234,7 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
             yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _follow_up(info: "FollowUpInfo") -> str:
+def _follow_up(info: FollowUpInfo) -> str:
     return f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
 
 
@@ -246,7 +244,7 @@ def _status_cell(status: dict[str, Any]) -> str:
     return " ".join(f"{key}={cell(value)}" for key, value in status.items()) or "-"
 
 
-def _show_members(info: "JobInfo") -> None:
+def _show_members(info: JobInfo) -> None:
     print_table(
         ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "REPORTED", "STATUS", "LAST ERROR"),
         [

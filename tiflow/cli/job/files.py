@@ -10,10 +10,9 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import echo, print_data, print_table
+from tiflow.cli.common.output import echo, plural, print_data, print_table
 from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.common.tasks import Task, TaskType
-from tiflow.cli.job.records import FileRecord
 from tiflow.errors import FailedPrecondition
 
 
@@ -62,13 +61,10 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
                 _save(one.path_below(Path(directory), alone=alone), one.read(), advance)
     for line in found.missing:
         echo(line, err=True)
-    records = [
-        FileRecord(one.group, one.index, one.attempt, one.name, one.size_bytes, one.executor) for one in chosen
-    ]
-    if print_data(records, (f"{one.group}/{one.index}/{one.name}" for one in chosen)):
+    if print_data(chosen, (f"{one.group}/{one.index}/{one.name}" for one in chosen)):
         pass
     elif directory is not None:
-        echo(f"copied {len(chosen)} files ({size(total_bytes)}) to {directory}")
+        echo(f"copied {plural(len(chosen), 'file')} ({size(total_bytes)}) to {directory}")
     else:
         rows = [(one.group, one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
         print_table(("GROUP", "TASK", "FILE", "SIZE", "EXECUTOR"), rows)

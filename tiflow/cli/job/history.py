@@ -1,10 +1,7 @@
 """`tiflow job history`: the events of a job, and the attempts of its tasks."""
 
 import time
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
 
 import click
 
@@ -16,7 +13,6 @@ from tiflow.cli.common.output import (
     echo,
     is_live,
     is_wide,
-    json_line,
     local_time,
     note,
     print_data,
@@ -24,14 +20,11 @@ from tiflow.cli.common.output import (
     span,
     when,
 )
-from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.task_list import MEASURED, measured
 from tiflow.cli.job.text import task_name
-from tiflow.errors import InvalidArgument, escape
-
-if TYPE_CHECKING:
-    from tiflow.views.attempts import Attempt, JobHistory
+from tiflow.errors import escape
+from tiflow.views.attempts import Attempt, JobHistory
 
 DRAWN_MAX = 100
 
@@ -40,17 +33,9 @@ DRAWN_MAX = 100
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Show the attempts of this task or member, with their resources.")
 @click.option("--chart", is_flag=True, help="Show when the attempts ran: as bars on a terminal, else as a table.")
-@click.option(
-    "--chrome",
-    type=OutputPath(allow_dash=True),
-    metavar="FILE",
-    help="Write the chart to FILE, for Perfetto and chrome://tracing; -: stdout.",
-)
 @click.option("--from", "from_s", type=Duration(), help="Begin the chart this long after the job was submitted.")
 @click.option("--to", "to_s", type=Duration(1), help="End the chart this long after the job was submitted.")
-def history(
-    job_id: str, task: Task | None, chart: bool, chrome: str | None, from_s: float | None, to_s: float | None
-) -> None:
+def history(job_id: str, task: Task | None, chart: bool, from_s: float | None, to_s: float | None) -> None:
     """Show the events of a job, and the attempts of its tasks.
 
     The table shows who changed the job, when and where each attempt ran, and why it ended. Neighboring tasks with the
@@ -62,8 +47,8 @@ def history(
       tiflow job history nightly --task convert/3
       tiflow job history nightly --chart --from 10m --to 12m
     """
-    if (from_s or to_s) and (task or not (chart or chrome)):
-        raise click.UsageError("--from and --to need --chart or --chrome, and cannot be used with --task")
+    if (from_s or to_s) and (task or not chart):
+        raise click.UsageError("--from and --to need --chart, and cannot be used with --task")
     if from_s and to_s and to_s <= from_s:
         raise click.UsageError("--to must be later than --from")
     job = connect().job(job_id)
@@ -74,12 +59,9 @@ def history(
     if task:
         found = job.history(task.index, group=task.group, attempts=True)
     else:
-        found = job.history(attempts=bool(chart or chrome), from_ms=from_ms if from_s else 0, to_ms=to_ms)
+        found = job.history(attempts=chart, from_ms=from_ms if from_s else 0, to_ms=to_ms)
 
-    if chrome:
-        _write(chrome, json_line({"traceEvents": list(_trace_events(found.attempts, info.submitted_at_ms, now_ms))}))
-        note(f"wrote {len(found.attempts)} bars to {'stdout' if chrome == '-' else chrome}; open it with Perfetto")
-    elif print_data(found, [job.id]):
+    if print_data(found, [job.id]):
         pass
     elif chart and is_live():
         _draw(found.attempts, info.submitted_at_ms, from_ms, to_ms or now_ms, now_ms)
@@ -93,7 +75,7 @@ def history(
         echo(f"{found.attempts_omitted} more attempts are not shown; narrow the time with --from and --to", err=True)
 
 
-def _show_events(found: "JobHistory") -> None:
+def _show_events(found: JobHistory) -> None:
     rows: list[tuple[int, int, str, str, object, str, str]] = []
     for step in found.tasks:
         tasks = f"{step.group}/{step.start}"
@@ -123,7 +105,7 @@ def _clock(at_ms: int) -> str:
     return local_time(at_ms)
 
 
-def _show_attempts(attempts: "Sequence[Attempt]") -> None:
+def _show_attempts(attempts: Sequence[Attempt]) -> None:
     print_table(
         ("TASK", "ATTEMPT", "OUTCOME", "EXECUTOR", "PLACED", "STARTED", "ENDED", *MEASURED),
         [
@@ -143,70 +125,23 @@ def _show_attempts(attempts: "Sequence[Attempt]") -> None:
         note("no attempt has run")
 
 
-def _draw(attempts: "Sequence[Attempt]", zero_ms: int, from_ms: int, to_ms: int, now_ms: int) -> None:
+def _draw(attempts: Sequence[Attempt], zero_ms: int, from_ms: int, to_ms: int, now_ms: int) -> None:
     from tiflow.cli.common.terminal import draw_bars
 
     length_ms = max(1, to_ms - from_ms)
     bars = []
     for one in attempts[:DRAWN_MAX]:
-        start, end = ((at_ms - from_ms) / length_ms for at_ms in _times(one, now_ms))
+        start_ms = one.started_at_ms or one.placed_at_ms or one.ended_at_ms or now_ms
+        start, end = ((at_ms - from_ms) / length_ms for at_ms in (start_ms, one.ended_at_ms or now_ms))
         bars.append((escape(f"{_label(one)} {one.outcome} on {one.executor}"), one.outcome, start, end))
     draw_bars(f"{span((from_ms - zero_ms) / 1_000)} to {span((to_ms - zero_ms) / 1_000)} after the submission", bars)
     if len(attempts) > DRAWN_MAX:
-        note(f"these are the first {DRAWN_MAX} of {len(attempts):,} bars; use --from and --to, or --chrome FILE")
+        note(f"these are the first {DRAWN_MAX} of {len(attempts):,} bars; narrow the time with --from and --to")
 
 
-def _label(attempt: "Attempt") -> str:
+def _label(attempt: Attempt) -> str:
     if not attempt.group:
         return f"{attempt.tasks} tasks"
     if attempt.tasks > 1:
         return f"{task_name(attempt)} (+{attempt.tasks - 1})"
     return task_name(attempt)
-
-
-def _times(bar: "Attempt", now_ms: int) -> tuple[int, int]:
-    start_ms = bar.started_at_ms or bar.placed_at_ms or bar.ended_at_ms or now_ms
-    return start_ms, max(start_ms + 1, bar.ended_at_ms or now_ms)
-
-
-def _trace_events(attempts: "Sequence[Attempt]", zero_ms: int, now_ms: int) -> Iterator[dict[str, Any]]:
-    """Yield events of the Trace Event Format. An executor is a process, and attempts that overlap have threads of
-    their own, because viewers require the events of a thread to nest."""
-    by_executor: dict[str, list[Attempt]] = defaultdict(list)
-    for attempt in attempts:
-        by_executor[attempt.executor].append(attempt)
-    for pid, (name, bars) in enumerate(sorted(by_executor.items()), 1):
-        yield {"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}}
-        for lane, bar in _in_lanes(bars, now_ms):
-            start_ms, end_ms = _times(bar, now_ms)
-            details = {key: getattr(bar, key) for key in ("outcome", "attempt", "tasks", "exit_code", "reason")}
-            yield {
-                "ph": "X",
-                "name": _label(bar),
-                "cat": bar.outcome,
-                "pid": pid,
-                "tid": lane,
-                "ts": max(0, start_ms - zero_ms) * 1_000,
-                "dur": (end_ms - start_ms) * 1_000,
-                "args": details,
-            }
-
-
-def _in_lanes(bars: "Sequence[Attempt]", now_ms: int) -> "Iterator[tuple[int, Attempt]]":
-    ends: list[tuple[int, int]] = []  #: heap of the end of the last bar of each lane, and its number
-    for bar in sorted(bars, key=lambda bar: _times(bar, now_ms)):
-        start_ms, end_ms = _times(bar, now_ms)
-        lane = heappop(ends)[1] if ends and ends[0][0] <= start_ms else len(ends) + 1
-        heappush(ends, (end_ms, lane))
-        yield lane, bar
-
-
-def _write(path: str, data: bytes) -> None:
-    if path == "-":
-        echo(data.decode().rstrip("\n"))
-        return
-    try:
-        with open(path, "wb") as file:
-            file.write(data)
-    except OSError as error:
-        raise InvalidArgument(f"--chrome = {path}: cannot be written ({error.strerror}); use another file") from None

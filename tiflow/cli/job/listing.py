@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,12 +12,10 @@ from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, is_wide, note, print_data, print_table, when
 from tiflow.cli.job.filters import filter_options, list_arguments, scope
 from tiflow.cli.job.text import percent, short_reason, took
-
-if TYPE_CHECKING:
-    from tiflow.views.records import JobInfo
+from tiflow.views.records import JobInfo
 
 SORTED_MAX, REASON_CHARS = 1_000, 32
-ORDERS: dict[str, Callable[["JobInfo"], Any]] = {
+ORDERS: dict[str, Callable[[JobInfo], Any]] = {
     "submitted": lambda job: -job.uid,
     "ended": lambda job: -(job.ended_at_ms or 0),
     "took": lambda job: job.submitted_at_ms - job.ended_at_ms if job.ended_at_ms else 1,
@@ -69,7 +67,7 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
         note(f"{len(jobs):,} of {len(found):,} jobs; --limit 0 shows all")
 
 
-def print_jobs(jobs: Iterable["JobInfo"], *, with_project: bool = False) -> None:
+def print_jobs(jobs: Iterable[JobInfo], *, with_project: bool = False) -> None:
     columns: dict[str, Callable[[JobInfo], object]] = {
         "ID": lambda job: job.id,
         "UID": lambda job: job.uid,
@@ -90,15 +88,13 @@ def print_jobs(jobs: Iterable["JobInfo"], *, with_project: bool = False) -> None
     print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
 
 
-def _progress(job: "JobInfo") -> str:
-    if (
-        job.long_running or job.durable or not job.total
-    ):  # workers and steps come and go, so their number says nothing
+def _progress(job: JobInfo) -> str:
+    if job.has_members or not job.total:  # workers and steps come and go, so their number says nothing
         return "   -"
     return f"{percent(job):>4} {job.succeeded}/{job.total}"
 
 
-def _waits_for(job: "JobInfo") -> str:
+def _waits_for(job: JobInfo) -> str:
     if not job.waiting:  # one request explains only some jobs
         may_wait = not job.ended if given().is_stale else job.state == "waiting"
         return "unknown" if may_wait and job.total else "-"

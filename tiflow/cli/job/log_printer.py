@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from queue import Empty, Queue
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -21,10 +21,8 @@ from tiflow.client.job import Job, watch
 from tiflow.client.logs import LogChunk, NoOutput
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.spec.model import MASTER_GROUP
-
-if TYPE_CHECKING:
-    from tiflow.views.attempts import JobHistory
-    from tiflow.views.records import JobInfo, TaskInfo
+from tiflow.views.attempts import JobHistory
+from tiflow.views.records import JobInfo, TaskInfo
 
 POLL_S = 1.0
 STREAMS_MAX = 100  #: attempts that are followed at the same time; a master relays 128 for each caller
@@ -48,7 +46,7 @@ class LogPrinter:
         for chunk in self._chunks(task, attempt, follow):
             self._print(task, chunk)
 
-    def print_tasks(self, tasks: "Iterable[TaskInfo]", attempt: int, previous: bool) -> int:
+    def print_tasks(self, tasks: Iterable[TaskInfo], attempt: int, previous: bool) -> int:
         """Print one task after the other. Return the exit code."""
         for one in tasks:
             if _newest_attempt(one) and (not previous or one.attempt > 1):
@@ -57,7 +55,7 @@ class LogPrinter:
                     self._print(task, part)
         return self._exit_code()
 
-    def print_attempts(self, info: "JobInfo", follow: bool) -> int:
+    def print_attempts(self, info: JobInfo, follow: bool) -> int:
         """Print all attempts of a workflow in the order of their starts. Return the exit code."""
         printed: set[tuple[Task, int]] = set()
         while True:
@@ -75,7 +73,7 @@ class LogPrinter:
                 return self._exit_code()
             info = next(one for one in watch(self._job) if one.ended or one.revision != info.revision)
 
-    def follow_tasks(self, info: "JobInfo", group: str, states: Collection[str], *, from_first: bool = False) -> int:
+    def follow_tasks(self, info: JobInfo, group: str, states: Collection[str], *, from_first: bool = False) -> int:
         """Print each attempt when it starts, until the job has ended. Return the exit code.
 
         `from_first` also prints the attempts that have already been retried.
@@ -160,7 +158,7 @@ class LogPrinter:
         return int(self._is_incomplete)
 
 
-def _attempts(history: "JobHistory") -> dict[tuple[Task, int], None]:
+def _attempts(history: JobHistory) -> dict[tuple[Task, int], None]:
     """Return the attempts that were placed, in order. The history may lack the first attempts of the job master."""
     placed = [step for step in history.tasks if step.executor]
     first = next((step.attempt for step in placed if step.group == MASTER_GROUP), 2) if history.omitted else 1
@@ -169,7 +167,7 @@ def _attempts(history: "JobHistory") -> dict[tuple[Task, int], None]:
     return dict.fromkeys(attempts)
 
 
-def _newest_attempt(task: "TaskInfo") -> int:
+def _newest_attempt(task: TaskInfo) -> int:
     """Return the number of the newest attempt that has started; 0 if none has."""
     if task.state in ("waiting", "placed"):
         return max(0, task.attempt - 1)

@@ -1,9 +1,8 @@
 """`tiflow job logs`: chooses the tasks whose output is printed."""
 
-import sys
 from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -15,13 +14,11 @@ from tiflow.cli.common.output import end_with_reader, note
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
 from tiflow.cli.job.text import task_name
-from tiflow.errors import InvalidArgument, NotFound, escape
+from tiflow.client.job import Job
+from tiflow.errors import NotFound
+from tiflow.views.records import JobInfo, TaskInfo
 
-if TYPE_CHECKING:
-    from tiflow.client.job import Job
-    from tiflow.views.records import JobInfo, TaskInfo
-
-SHOWN_FAILED, SHOWN_GROUPS = 5, 10
+SHOWN_FAILED = 5
 _NUMBER = click.IntRange(0, 1_000_000_000)
 
 
@@ -59,9 +56,9 @@ def logs(
 ) -> int:
     """Print the output of tasks.
 
-    Without --task, --failed or --all, it prints the only task, the job master, or the first failed tasks; otherwise
-    it asks. Lines of several tasks begin with [GROUP/INDEX]. For a workflow, it prints all attempts of the function
-    and of its steps, one after the other; --tail applies to each, and --follow continues until the job has ended.
+    Without --task, --failed or --all, it prints the first failed tasks, the job master, or else all tasks. Lines of
+    several tasks begin with [GROUP/INDEX]. For a workflow, it prints all attempts of the function and of its steps,
+    one after the other; --tail applies to each, and --follow continues until the job has ended.
 
     Stdout goes to stdout, stderr to stderr. Control characters are escaped on a terminal, but not in a pipe or a
     file. Timestamps are precise to a second, or to a thousandth of the time for which the attempt had run.
@@ -92,7 +89,7 @@ def logs(
         return printer.print_attempts(info, follow)
     if not (task or failed or every):
         several = _first_failed(job, info, group)
-        task = None if several else _choose(info, group)
+        task = None if several else _main_task(info, group)
         if len(several) == 1:
             task = Task(several[0].group, several[0].index)
     if task is not None:
@@ -109,7 +106,7 @@ def logs(
     return printer.print_tasks(chosen, attempt, previous)
 
 
-def _first_failed(job: "Job[Any]", info: "JobInfo", group: str) -> "list[TaskInfo]":
+def _first_failed(job: Job[Any], info: JobInfo, group: str) -> list[TaskInfo]:
     groups, found = groups_of(info, group), []
     total, failed = sum(one.total for one in groups), sum(one.failed for one in groups)
     if total > 1 and failed:
@@ -122,24 +119,17 @@ def _first_failed(job: "Job[Any]", info: "JobInfo", group: str) -> "list[TaskInf
     return found
 
 
-def _choose(info: "JobInfo", group: str) -> Task | None:
-    """Return the only task or the job master, or else ask. None: all tasks."""
+def _main_task(info: JobInfo, group: str) -> Task | None:
+    """Return the job master or the only task; None for other jobs."""
     groups = [one for one in groups_of(info, group) if one.total]
-    if not groups:
-        raise NotFound(f"job {info.id} has no output: it has no tasks")
     if info.long_running and not group:
         note("output of the job master; choose a worker with --task, or --all")
-    if sum(one.total for one in groups) == 1 or (info.long_running and not group):
-        return Task(groups[0].name, 0)
-    ranges = [f"{one.name}/0" + f" to {one.name}/{one.total - 1}" * (one.total > 1) for one in groups[:SHOWN_GROUPS]]
-    choices = f"job {info.id} has the tasks {', '.join(ranges)}{', …' * (len(groups) > SHOWN_GROUPS)}"
-    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
-        raise InvalidArgument(f"{choices}; choose one with --task {groups[0].name}/0, or use --all")
-    answer: Task = click.prompt(escape(f"{choices}. Which one?"), default="all", type=TaskType(), err=True)
-    return None if answer == Task("all", 0) else answer.of(group)
+    elif sum(one.total for one in groups) != 1:
+        return None
+    return Task(groups[0].name, 0)
 
 
-def _previous(job: "Job[Any]", task: Task) -> int:
+def _previous(job: Job[Any], task: Task) -> int:
     (found,) = job.tasks(group=task.group, start=task.index, limit=1)
     if found.attempt <= 1:
         raise NotFound(f"task {task_name(task)} of job {job.id} has no previous attempt; remove --previous")

@@ -34,17 +34,6 @@ class ResultRecord(Struct, frozen=True):
     state: str
 
 
-class FileRecord(Struct, frozen=True):
-    """An output file of a task."""
-
-    group: str
-    index: int
-    attempt: int
-    name: str
-    size_bytes: int
-    executor: str
-
-
 class LogRecord(Struct, frozen=True):
     """A part of a task's output."""
 

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain, islice
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import click
 from click.core import ParameterSource
@@ -19,11 +19,9 @@ from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.job.records import ResultRecord
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import cell, task_name
+from tiflow.client.job import Job
+from tiflow.client.results import Result
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
-
-if TYPE_CHECKING:
-    from tiflow.client.job import Job
-    from tiflow.client.results import Result
 
 FIRST_EXPLANATION_S, NEXT_EXPLANATION_S = 1.0, 5.0
 
@@ -84,7 +82,7 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
     return 0 if states <= {"succeeded"} else 1
 
 
-def _show_first(job: "Job[Any]", found: "Iterator[Result]") -> set[str]:
+def _show_first(job: Job[Any], found: Iterator[Result]) -> set[str]:
     """Print a table of the first results. Return the states of all results, up to the first that did not succeed."""
     first = list(islice(found, PAGE + 1))
     show_results(job, first[:PAGE])
@@ -93,7 +91,7 @@ def _show_first(job: "Job[Any]", found: "Iterator[Result]") -> set[str]:
     return {one.state for one in islice((one for one in chain(first, found) if not one.ok), 1)}
 
 
-def show_results(job: "Job[Any]", found: "Sequence[Result]") -> None:
+def show_results(job: Job[Any], found: Sequence[Result]) -> None:
     """Print results as a table, with their items."""
     items: dict[tuple[str, int], str] = {}
     for group, index in sorted((one.group, one.index) for one in found):
@@ -108,7 +106,7 @@ def show_results(job: "Job[Any]", found: "Sequence[Result]") -> None:
     print_table(("GROUP", "TASK", "ITEM", "RESULT"), rows, wide=() if any(items.values()) else ["ITEM"])
 
 
-def _value(result: "Result", text: Callable[[Any], str]) -> str:
+def _value(result: Result, text: Callable[[Any], str]) -> str:
     if not result.ok:
         return f"({result.error})"
     return "-" if result.value is None else text(result.value)
@@ -122,7 +120,7 @@ def _format() -> str:
 
 
 @contextmanager
-def explaining(job: "Job[Any]") -> Iterator[None]:
+def explaining(job: Job[Any]) -> Iterator[None]:
     """Say on stderr why the job waits, whenever none of its tasks runs and the reason is new."""
     done = threading.Event()
 
@@ -144,11 +142,11 @@ def explaining(job: "Job[Any]") -> Iterator[None]:
         done.set()
 
 
-def _record(result: "Result", value: Any) -> ResultRecord:
+def _record(result: Result, value: Any) -> ResultRecord:
     return ResultRecord(result.group, result.index, value, result.error, result.attempt, result.state)
 
 
-def _with_named_floats(result: "Result") -> ResultRecord:
+def _with_named_floats(result: Result) -> ResultRecord:
     from tiflow.python.json_copy import with_named_floats
 
     return _record(result, with_named_floats(result.value))
@@ -173,7 +171,7 @@ def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
             yield file
 
 
-def write_results(file: IO[bytes], results: "Iterable[Result]") -> set[str]:
+def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
     """Write results as JSON lines, with a warning about the first one that is missing. Return their states."""
     states: set[str] = set()
     first = list(islice(results := iter(results), 1))

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,21 +12,19 @@ from tiflow.cli.common.command import Command, command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import dry_run_option, given
-from tiflow.cli.common.output import echo, json_line, note, plural, print_data, shows_data
+from tiflow.cli.common.output import echo, json_line, note, plural, print_data, print_outcome, shows_data
 from tiflow.cli.job.details import print_errors
 from tiflow.cli.job.records import StartedJob
 from tiflow.cli.job.results import explaining, open_results, output_option, show_results, write_results
 from tiflow.cli.job.signals import parse_value
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import verdict
+from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument
+from tiflow.spec.model import JobSpec
 from tiflow.spec.names import qualified
-
-if TYPE_CHECKING:
-    from tiflow.client.job import Job
-    from tiflow.spec.model import JobSpec
-    from tiflow.views.attempts import JobDetails
-    from tiflow.views.records import JobInfo
+from tiflow.views.attempts import JobDetails
+from tiflow.views.records import JobInfo
 
 SHOWN_RESULTS = 10
 
@@ -120,8 +118,7 @@ def run(
         else:
             job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id)
         if detach:
-            if not print_data(StartedJob(job.id, job.uid)):
-                echo(job.id)
+            print_outcome(StartedJob(job.id, job.uid), job.id)
             return 0
         prints_logs = is_command and output != "-" and not shows_data()
         info = _wait(job, prints_logs)
@@ -133,7 +130,8 @@ def run(
         details = job.info(details=True, steps_limit=1)
         if results_file is None and not is_command:
             is_complete = _show_results(job, details)
-        if info.state != "succeeded":
+        is_explained = prints_logs and info.total == 1  # by its output and the last line
+        if info.state != "succeeded" and not is_explained:
             print_errors(details, err=True)
     if not given().quiet or info.state != "succeeded":
         echo(verdict(info), err=True)
@@ -157,7 +155,7 @@ def _command_tree(argv: list[str], sets: Sequence[str]) -> dict[str, Any]:
     return tree | {"argv": argv}
 
 
-def _with_items(described: "JobSpec") -> "JobSpec":
+def _with_items(described: JobSpec) -> JobSpec:
     """Read the items of a job. Warn about groups without tasks, because a misspelled pattern matches nothing."""
     from tiflow.spec.sources import with_items
 
@@ -169,7 +167,7 @@ def _with_items(described: "JobSpec") -> "JobSpec":
     return spec
 
 
-def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> "Job[Any]":
+def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> Job[Any]:
     from msgspec.structs import replace
 
     if sets:
@@ -181,7 +179,7 @@ def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> "Job[Any]":
     return client.start(from_job=old.id, id=job_id or None)
 
 
-def _start_function(name: str, words: Sequence[str], job_id: str) -> "Job[Any]":
+def _start_function(name: str, words: Sequence[str], job_id: str) -> Job[Any]:
     args, kwargs = [], {}
     for word in words:
         key, equals, text = word.partition("=")
@@ -195,7 +193,7 @@ def _start_function(name: str, words: Sequence[str], job_id: str) -> "Job[Any]":
     return connect().job(started.id, uid=started.uid)
 
 
-def _show_check(info: "JobInfo") -> None:
+def _show_check(info: JobInfo) -> None:
     if print_data(info):
         return
     tasks = "" if info.long_running else f" with {plural(info.total, 'task')}"
@@ -208,7 +206,7 @@ def _show_check(info: "JobInfo") -> None:
             echo(one.summary)
 
 
-def _wait(job: "Job[Any]", prints_logs: bool) -> "JobInfo":
+def _wait(job: Job[Any], prints_logs: bool) -> JobInfo:
     note(f"started job {job.id}")
     outlast_outages()
     try:
@@ -227,7 +225,7 @@ def _wait(job: "Job[Any]", prints_logs: bool) -> "JobInfo":
         raise
 
 
-def _show_results(job: "Job[Any]", info: "JobDetails") -> bool:
+def _show_results(job: Job[Any], info: JobDetails) -> bool:
     """Print the first results. Return False if a workflow has no result that can be printed."""
     from tiflow.spec.model import Command as CommandWork
 

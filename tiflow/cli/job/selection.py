@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -16,11 +16,9 @@ from tiflow.cli.common.output import echo, note, plural, print_data
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
 from tiflow.cli.job.listing import print_jobs
+from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-
-if TYPE_CHECKING:
-    from tiflow.client.job import Job
-    from tiflow.views.records import JobInfo
+from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
 TYPED_ABOVE = 100  #: if more tasks are running, their number must be typed
@@ -38,7 +36,7 @@ class Selection(NamedTuple):
     uids: dict[str, int]  #: by id; 0: whichever job has the id
     is_list: bool  #: whether data is printed as a list
 
-    def apply(self, change: "Callable[[Job[Any]], Any]", text: Callable[[Any], str]) -> int:
+    def apply(self, change: Callable[[Job[Any]], Any], text: Callable[[Any], str]) -> int:
         """Call `change` with each job, and print what it returns. Return the exit code."""
 
         def change_one(id: str) -> Any:
@@ -113,7 +111,7 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     return ids
 
 
-def _find(action: Action, filters: dict[str, Any]) -> tuple["JobInfo", ...]:
+def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
     wanted = list_arguments(filters)
     for state in wanted["state"]:
         if state not in action.states:
@@ -137,7 +135,7 @@ def _check_projects(names: Sequence[str]) -> None:
         raise NotFound(f"--project {unknown[0]}: not found; the projects are {', '.join(known)}")
 
 
-def _confirm(action: Action, jobs: Sequence["JobInfo"]) -> None:
+def _confirm(action: Action, jobs: Sequence[JobInfo]) -> None:
     with redirect_stdout(sys.stderr):  # stdout may be a file
         print_jobs(jobs[:SHOWN_MAX], with_project=True)
     if len(jobs) > SHOWN_MAX:
@@ -151,13 +149,13 @@ def _confirm(action: Action, jobs: Sequence["JobInfo"]) -> None:
         raise click.ClickException("not confirmed; nothing has changed")
 
 
-def _extent(jobs: Sequence["JobInfo"]) -> str:
+def _extent(jobs: Sequence[JobInfo]) -> str:
     tasks, running = sum(job.total for job in jobs), sum(job.running for job in jobs)
     text = f"{plural(len(jobs), 'job')} with {plural(tasks, 'task')}"
     return text if all(job.ended for job in jobs) else f"{text}, {running:,} running"
 
 
-def _check(action: Action, found: "Job[Any]") -> "JobInfo":
+def _check(action: Action, found: Job[Any]) -> JobInfo:
     """Return a job that the action would change. Raises FailedPrecondition for another one."""
     job = found.info()
     if job.state not in action.states and not (action.verb == "retry" and job.long_running and not job.ended):
@@ -165,5 +163,5 @@ def _check(action: Action, found: "Job[Any]") -> "JobInfo":
     return job
 
 
-def _prediction(action: Action, job: "JobInfo") -> str:
+def _prediction(action: Action, job: JobInfo) -> str:
     return f"would {action.verb} job {job.id}, which is {job.state}"

@@ -10,7 +10,7 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given
-from tiflow.cli.common.output import byte_printer, echo, print_data, print_error
+from tiflow.cli.common.output import byte_printer, print_data, print_error, print_outcome
 from tiflow.cli.job.records import SentSignal
 from tiflow.errors import InvalidArgument
 
@@ -36,8 +36,7 @@ def signal(job_id: str, name: str, text: str | None) -> int:
     job = connect().job(job_id)
     if not job.info().long_running:
         job.signal(name, value)
-        if not print_data(SentSignal(job_id, name)):
-            echo(f"sent signal {name} to job {job_id}")
+        print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
         return 0
     if text is not None and value is None:
         raise InvalidArgument("VALUE = null: cannot be sent to a long-running job; send {} instead")

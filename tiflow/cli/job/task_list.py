@@ -4,7 +4,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from msgspec.structs import replace
@@ -17,12 +17,10 @@ from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, is_live, is_wide, note, print_data, print_table, span, when
 from tiflow.cli.common.tasks import Task
 from tiflow.cli.job.text import cell, cell_text, task_name
+from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, NotFound
-
-if TYPE_CHECKING:
-    from tiflow.client.job import Job
-    from tiflow.views.attempts import Attempt
-    from tiflow.views.records import GroupProgress, JobInfo, TaskInfo
+from tiflow.views.attempts import Attempt
+from tiflow.views.records import GroupProgress, JobInfo, TaskInfo
 
 PAGE = 1_000
 STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
@@ -93,7 +91,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
             note(f"for more tasks: --start {rows[-1].index + 1}")
 
 
-def groups_of(info: "JobInfo", group: str) -> "list[GroupProgress]":
+def groups_of(info: JobInfo, group: str) -> list[GroupProgress]:
     """Return the group with this name; with "", all groups. Raises NotFound."""
     found = [one for one in info.groups if group in ("", one.name)]
     if not found:
@@ -103,22 +101,22 @@ def groups_of(info: "JobInfo", group: str) -> "list[GroupProgress]":
     return found
 
 
-def in_group(info: "JobInfo", task: Task) -> Task:
+def in_group(info: JobInfo, task: Task) -> Task:
     """Return the task with the name of its group, which by default is the first one. Raises NotFound."""
     return Task(groups_of(info, task.group)[0].name, task.index)
 
 
 def each_task(
-    job: "Job[Any]", info: "JobInfo", group: str, states: Collection[str], start: int = 0, page: int = PAGE
-) -> "Iterator[TaskInfo]":
+    job: Job[Any], info: JobInfo, group: str, states: Collection[str], start: int = 0, page: int = PAGE
+) -> Iterator[TaskInfo]:
     """Yield the tasks in these states, group by group. Without `states`, yield all tasks."""
     for one in groups_of(info, group):
         yield from _pages(job, one, states, range(start, one.total), page)
 
 
 def each_placed_task(
-    job: "Job[Any]", info: "JobInfo", group: str, states: Collection[str], start: int = 0
-) -> "Iterator[TaskInfo]":
+    job: Job[Any], info: JobInfo, group: str, states: Collection[str], start: int = 0
+) -> Iterator[TaskInfo]:
     """Like `each_task`, without the tasks that were never placed. There may be millions of them."""
     from tiflow.client.job import cursors
 
@@ -128,8 +126,8 @@ def each_placed_task(
 
 
 def _pages(
-    job: "Job[Any]", group: "GroupProgress", states: Collection[str], indexes: range, page: int
-) -> "Iterator[TaskInfo]":
+    job: Job[Any], group: GroupProgress, states: Collection[str], indexes: range, page: int
+) -> Iterator[TaskInfo]:
     if states and not any(getattr(group, "running" if state == "placed" else state) for state in states):
         return
     index = indexes.start
@@ -140,7 +138,7 @@ def _pages(
         index = found[-1].index + 1 if len(found) == limit else indexes.stop
 
 
-def _times(job: "Job[Any]", rows: "list[TaskInfo]") -> "tuple[dict[TaskInfo, int], ...]":
+def _times(job: Job[Any], rows: list[TaskInfo]) -> tuple[dict[TaskInfo, int], ...]:
     """Return when the attempts of tasks were placed, started and ended, as far as the job's history has them."""
     times: dict[str, dict[TaskInfo, int]] = {"placed": {}, "started": {}, "ended": {}}
     rows = sorted(rows, key=lambda one: (one.group, one.index))
@@ -153,14 +151,14 @@ def _times(job: "Job[Any]", rows: "list[TaskInfo]") -> "tuple[dict[TaskInfo, int
     return tuple(times.values())
 
 
-def _so_far(task: "TaskInfo", started_at_ms: int | None) -> "TaskInfo":
+def _so_far(task: TaskInfo, started_at_ms: int | None) -> TaskInfo:
     """Give a running task the time for which it has run, except where --watch prints each change."""
     if task.state != "running" or not started_at_ms or given().is_stale or (given().watch and not is_live()):
         return task
     return replace(task, duration_ms=time.time() * 1_000 - started_at_ms)
 
 
-def measured(one: "TaskInfo | Attempt") -> tuple[object, ...]:
+def measured(one: TaskInfo | Attempt) -> tuple[object, ...]:
     return (
         "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
         "-" if one.cpu_s is None else span(one.cpu_s),

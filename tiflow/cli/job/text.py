@@ -1,25 +1,21 @@
 """Text that several job commands print."""
 
-from typing import TYPE_CHECKING
-
 from tiflow.cli.common.output import plural, span
+from tiflow.cli.common.tasks import Task
+from tiflow.client.results import Result
 from tiflow.errors import escape
-
-if TYPE_CHECKING:
-    from tiflow.cli.common.tasks import Task
-    from tiflow.client.results import Result
-    from tiflow.views.attempts import Attempt, ErrorGroup
-    from tiflow.views.records import JobInfo, RunInfo, TaskInfo
-    from tiflow.views.steps import StepInfo
+from tiflow.views.attempts import Attempt, ErrorGroup
+from tiflow.views.records import JobInfo, RunInfo, TaskInfo
+from tiflow.views.steps import StepInfo
 
 CELL_CHARS = 80
 _OUTCOMES = {"succeeded": "succeeded", "failed": "failed", "canceled": "was canceled"}
 
 
-def verdict(info: "JobInfo") -> str:
+def verdict(info: JobInfo) -> str:
     """Return one sentence about how a job has ended."""
     outcome = f"job {info.id} {_OUTCOMES.get(info.state, f'is {info.state}')}"
-    if info.long_running or info.durable:  # workers and steps come and go, so their number says nothing
+    if info.has_members or info.total == 1:  # workers and steps come and go, so their number says nothing
         outcome += f" after {took(info)}"
         if info.state == "failed" and info.error:
             outcome += f": {info.error.strip()}"
@@ -32,25 +28,25 @@ def verdict(info: "JobInfo") -> str:
     return f"{outcome}: {', '.join(parts)} in {took(info)}"
 
 
-def percent(job: "JobInfo") -> str:
+def percent(job: JobInfo) -> str:
     """Return the share of the tasks that succeeded."""
     total = job.total - job.skipped * (job.state == "succeeded")  # without groups that only run after a failure
     return f"{100 * job.succeeded // total}%" if total else "-"
 
 
-def short_reason(job: "JobInfo") -> str:
+def short_reason(job: JobInfo) -> str:
     """Return in a few words what the tasks of a job wait for."""
     reasons = [one.waits_for for one in job.explanations] or job.waiting
     return "; ".join(reasons).partition("\n")[0]
 
 
-def took(info: "JobInfo | RunInfo") -> str:
+def took(info: JobInfo | RunInfo) -> str:
     if info.ended_at_ms is None or not info.submitted_at_ms:
         return "-"
     return span((info.ended_at_ms - info.submitted_at_ms) / 1_000)
 
 
-def task_name(task: "Attempt | ErrorGroup | Result | StepInfo | Task | TaskInfo") -> str:
+def task_name(task: Attempt | ErrorGroup | Result | StepInfo | Task | TaskInfo) -> str:
     return f"{task.group}/{task.index}"
 
 

@@ -7,7 +7,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +18,7 @@ from tiflow.cli.common.options import dry_run_option
 from tiflow.cli.common.output import echo, note, print_data
 from tiflow.cli.schedules.schedule_output import next_run, print_schedule
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound
-
-if TYPE_CHECKING:
-    from tiflow.views.records import Deployment
+from tiflow.views.records import Deployment
 
 
 @command()
@@ -63,10 +61,10 @@ def deploy(file: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
             "a Python file takes only --project and --dry-run; put options in @tiflow.workflow(...)"
         )
     else:
-        client, jobs = connect(), _jobs_in(file)
-        done = [client.deploy(job, project=project, dry_run=True) for job in jobs]  # one mistake stops all of them
+        client, workflows = connect(), _workflows_in(file)
+        done = [client.deploy(one, project=project, dry_run=True) for one in workflows]  # one mistake stops all
         if not dry_run:
-            done = [client.deploy(job, project=project) for job in jobs]
+            done = [client.deploy(one, project=project) for one in workflows]
     if print_data(done):
         return
     for one in done:
@@ -79,7 +77,7 @@ def deploy(file: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
 
 def _deploy_job_file(
     file: str, project: str, dry_run: bool, *, name: str, paused: bool, sets: tuple[str, ...], **timing: str | None
-) -> "Deployment":
+) -> Deployment:
     from tiflow.spec.names import qualified
     from tiflow.spec.options import DEPLOY, check_options
     from tiflow.views.records import Deployment
@@ -103,7 +101,7 @@ def _deploy_job_file(
     return Deployment(info.name, "", "", {}, info)
 
 
-def _outcome(one: "Deployment") -> str:
+def _outcome(one: Deployment) -> str:
     if not one.version:
         return f"{one.name}: {next_run(one.schedule)}"
     change = "new" if not one.previous else "unchanged" if one.previous == one.version else f"replaces {one.previous}"
@@ -113,17 +111,17 @@ def _outcome(one: "Deployment") -> str:
     return "; ".join(parts)
 
 
-def _jobs_in(file: str) -> list[Any]:
-    """Return the jobs that a file defines. Those that it only imports are left out."""
+def _workflows_in(file: str) -> list[Any]:
+    """Return the workflows that a file defines. Those that it only imports are left out."""
     from tiflow.python.workflows import is_workflow, name_of
 
     module, found = _import(file), dict[str, Any]()
     for value in list(vars(module).values()):
         is_own = is_workflow(value) and value.__module__ == module.__name__
         if is_own and found.setdefault(name := name_of(value), value) is not value:
-            raise InvalidArgument(f"{file}: two jobs would be deployed as {name}; rename one of the functions")
+            raise InvalidArgument(f"{file}: two workflows would be deployed as {name}; rename one of the functions")
     if not found:
-        raise InvalidArgument(f"{file}: has no jobs; put @tiflow.workflow above a function at its top level")
+        raise InvalidArgument(f"{file}: has no workflows; put @tiflow.workflow above a function at its top level")
     return list(found.values())
 
 

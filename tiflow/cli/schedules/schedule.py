@@ -1,16 +1,14 @@
 """`tiflow schedule`: jobs on a cron schedule."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import click
 
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import SCHEDULE
-from tiflow.cli.common.options import dry_run_option
 from tiflow.cli.common.output import echo, print_data
-from tiflow.cli.common.several import Deleted, for_each
+from tiflow.cli.common.several import delete_each, for_each
 from tiflow.cli.job.records import StartedJob
 from tiflow.cli.schedules.schedule_output import (
     next_run,
@@ -18,9 +16,6 @@ from tiflow.cli.schedules.schedule_output import (
     print_schedules,
 )
 from tiflow.errors import TiflowError
-
-if TYPE_CHECKING:
-    from tiflow.views.records import ScheduleInfo
 
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
 
@@ -66,29 +61,23 @@ def get(names: tuple[str, ...], times: int) -> int:
 
 @schedule.command()
 @names_argument
-@dry_run_option
-def pause(names: tuple[str, ...], dry_run: bool) -> int:
+def pause(names: tuple[str, ...]) -> int:
     """Pause schedules: start no new runs. Running jobs continue.
 
     \b
     Example: tiflow schedule pause nightly
     """
-    if dry_run:
-        return _dry_run(names, "paused")
     return for_each(names, connect().schedules.pause, lambda info: echo(f"schedule {info.name} is paused"))
 
 
 @schedule.command()
 @names_argument
-@dry_run_option
-def resume(names: tuple[str, ...], dry_run: bool) -> int:
+def resume(names: tuple[str, ...]) -> int:
     """Resume paused schedules. Times that passed during the pause are skipped.
 
     \b
     Example: tiflow schedule resume nightly
     """
-    if dry_run:
-        return _dry_run(names, "resumed")
     return for_each(
         names, connect().schedules.resume, lambda info: echo(f"schedule {info.name} is resumed; {next_run(info)}")
     )
@@ -96,27 +85,18 @@ def resume(names: tuple[str, ...], dry_run: bool) -> int:
 
 @schedule.command()
 @names_argument
-@dry_run_option
-def delete(names: tuple[str, ...], dry_run: bool) -> int:
+def delete(names: tuple[str, ...]) -> int:
     """Delete schedules. Their jobs are kept and continue.
 
     \b
     Example: tiflow schedule delete nightly
     """
-    if dry_run:
-        return _dry_run(names, "deleted")
-
-    def delete_one(name: str) -> Deleted:
-        connect().schedules.delete(name)
-        return Deleted(name)
-
-    return for_each(names, delete_one, lambda one: echo(f"deleted schedule {one.name}"))
+    return delete_each(names, connect().schedules.delete, "schedule")
 
 
 @schedule.command()
 @names_argument
-@dry_run_option
-def trigger(names: tuple[str, ...], dry_run: bool) -> int:
+def trigger(names: tuple[str, ...]) -> int:
     """Start a run of each schedule now, and print its id.
 
     This works even if other runs are active or the schedule is paused.
@@ -124,8 +104,6 @@ def trigger(names: tuple[str, ...], dry_run: bool) -> int:
     \b
     Example: tiflow job wait $(tiflow schedule trigger nightly)
     """
-    if dry_run:
-        return _dry_run(names, "triggered")
     client = connect()
 
     def start(name: str) -> StartedJob:
@@ -137,13 +115,3 @@ def trigger(names: tuple[str, ...], dry_run: bool) -> int:
         return StartedJob(job.id, job.uid)
 
     return for_each(names, start, lambda run: echo(run.id))
-
-
-def _dry_run(names: tuple[str, ...], done: str) -> int:
-    """Show the schedules as they are now."""
-
-    def show(info: "ScheduleInfo") -> None:
-        active = sum(run.ended_at_ms is None for run in info.runs)
-        echo(f"dry run: schedule {info.name} would be {done} (now: {next_run(info)}; active runs: {active})")
-
-    return for_each(names, connect().schedules.get, show)

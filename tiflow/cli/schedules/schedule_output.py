@@ -1,20 +1,17 @@
 """How `tiflow schedule` shows schedules and their runs."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, note, print_fields, print_table, when
 from tiflow.cli.job.text import took
 from tiflow.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from tiflow.views.records import ScheduleInfo
+from tiflow.views.records import ScheduleInfo
 
 _WIDE = ("OVERLAP", "MISSED", "VERSION")
 
 
-def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
+def print_schedules(schedules: Iterable[ScheduleInfo]) -> None:
     print_table(
         ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", *_WIDE, "NOTE"),
         [
@@ -37,15 +34,15 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
     )
 
 
-def print_schedule(info: "ScheduleInfo") -> None:
+def print_schedule(info: ScheduleInfo) -> None:
     times = "\n".join(in_zone(at_ms, info) for at_ms in info.times_ms)
     print_fields(
         [
             ("name", info.name),
             ("version", info.version),
             ("cron", f"{info.cron} ({info.timezone})" if info.cron else ""),
-            ("overlap", info.overlap),
-            ("missed", info.missed),
+            ("overlap", info.cron and info.overlap),
+            ("missed", info.cron and info.missed),
             ("on-failure", info.on_failure),
             ("on-success", info.on_success),
             ("next", times if times and not info.paused else next_run(info)),
@@ -62,7 +59,7 @@ def print_schedule(info: "ScheduleInfo") -> None:
         note(f"to see why a run failed: tiflow job get {failed.id}")
 
 
-def next_run(info: "ScheduleInfo") -> str:
+def next_run(info: ScheduleInfo) -> str:
     if info.paused:
         return "paused"
     if not info.cron:
@@ -72,7 +69,7 @@ def next_run(info: "ScheduleInfo") -> str:
     return f"next at {in_zone(info.next_at_ms, info)}"
 
 
-def in_zone(at_ms: int, info: "ScheduleInfo") -> str:
+def in_zone(at_ms: int, info: ScheduleInfo) -> str:
     """Format a time in the time zone of a schedule, or with --utc in UTC."""
     from tiflow.spec.cron import show_local
 

@@ -1,6 +1,5 @@
 """`tiflow dev`: a cluster as child processes of this process."""
 
-import ctypes
 import json
 import os
 import re
@@ -14,10 +13,11 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import IO, TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -34,14 +34,11 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unav
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
-
-if TYPE_CHECKING:
-    from tiflow.views.records import MasterInfo
+from tiflow.views.records import MasterInfo
 
 READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy machine that emulates its CPU
 STOP_S_MAX = 15.0
 POLL_S = 0.2
-PR_SET_PDEATHSIG = 1
 HOST = "127.0.0.1"
 #: default ports of the first master; those of the next masters are PORT_STEP higher, as with docker-compose
 PORT, HTTP_PORT, PORT_STEP = 10240, 10250, 1_000
@@ -189,7 +186,6 @@ class Cluster:
     job_types: str = ""  #: as for `tiflow executor`
     master_config: str | None = None
     sandbox: str = "basic"
-    _logs: list[IO[bytes]] = field(default_factory=list)
 
     @property
     def master_addrs(self) -> str:
@@ -210,19 +206,20 @@ class Cluster:
         return login_url(self.dashboard, self.token)
 
     def start(self) -> None:
+        from tiflow.exec.linux.procs import die_with_parent  # not earlier: other systems import this module, too
+
         for child in self.children:
-            log = (self.directory / f"{child.name}.log").open("ab")
-            self._logs.append(log)
-            child.log_start = log.tell()
-            child.process = subprocess.Popen(
-                # -P: a secrets.py or click.py in the current directory must not replace the real module
-                [sys.executable, "-P", "-m", "tiflow", *self._arguments(child)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                process_group=0,  # Ctrl-C reaches only this process, which then stops the others in order
-                preexec_fn=_die_with_parent(os.getpid()),
-            )
+            with self._log_path(child).open("ab") as log:
+                child.log_start = log.tell()
+                child.process = subprocess.Popen(
+                    # -P: a secrets.py or click.py in the current directory must not replace the real module
+                    [sys.executable, "-P", "-m", "tiflow", *self._arguments(child)],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    process_group=0,  # Ctrl-C reaches only this process, which then stops the others in order
+                    preexec_fn=partial(die_with_parent, os.getpid()),
+                )
 
     def wait_ready(self, stop: "_StopSignals") -> bool:
         """Wait until there is a leader and all executors are registered. Return False if stopped before that."""
@@ -250,7 +247,7 @@ class Cluster:
                 time.sleep(POLL_S / 2)
         return False
 
-    def _are_ours(self, masters: Sequence["MasterInfo"]) -> bool:
+    def _are_ours(self, masters: Sequence[MasterInfo]) -> bool:
         """Whether the masters are our children. Another cluster may use the same ports."""
         return {master.pid for master in masters if master.reachable} <= {_pid(child) for child in self.children}
 
@@ -271,21 +268,17 @@ class Cluster:
     def stop(self) -> None:
         """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time."""
         for kind in ("executor", "master"):
-            running = [child for child in self.children if child.kind == kind and child.running]
-            for child in running:
-                _signal(child, signal.SIGTERM)
+            processes = {one.name: one.process for one in self.children if one.kind == kind and one.process}
+            for process in processes.values():
+                process.terminate()
             deadline_s = time.monotonic() + STOP_S_MAX
-            while any(child.running for child in running) and time.monotonic() < deadline_s:
-                time.sleep(0.05)
-            for child in running:
-                if child.running:
-                    echo(f"killing {child.name}: it did not stop within {STOP_S_MAX:g} s", err=True)
-                    _signal(child, signal.SIGKILL)
-        for child in self.children:
-            if child.process is not None:
-                child.process.wait()
-        for log in self._logs:
-            log.close()
+            for name, process in processes.items():
+                try:
+                    process.wait(max(0, deadline_s - time.monotonic()))
+                except subprocess.TimeoutExpired:
+                    echo(f"killing {name}: it did not stop within {STOP_S_MAX:g} s", err=True)
+                    process.kill()
+                    process.wait()
 
     @property
     def is_default(self) -> bool:
@@ -506,23 +499,6 @@ def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.s
     return reserved
 
 
-def _die_with_parent(parent: int) -> Any:
-    """Return a function for the child to call, which makes the kernel kill it when this process dies."""
-    prctl = ctypes.CDLL(None, use_errno=True).prctl
-
-    def prepare() -> None:
-        prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # the parent died before the call above
-            os._exit(1)
-
-    return prepare
-
-
-def _signal(child: Child, number: int) -> None:
-    if child.process is not None:
-        child.process.send_signal(number)
-
-
 def _pid(child: Child) -> int:
     return child.process.pid if child.process is not None else 0
 
@@ -532,12 +508,10 @@ def _welcome(cluster: Cluster, temporary: bool = False) -> None:
         ("NAME", "GRPC", "HTTP", "PID"),
         [(child.name, child.addr, child.http or "-", _pid(child)) for child in cluster.children],
     )
-    http = next(child.http for child in cluster.children if child.kind == "master")
+    http = cluster.children[0].http
     program = _program()
     export = f"export TIFLOW_MASTER_ADDRS={cluster.master_addrs}"
-    commands, also = [f"{program} executor list"], ""
-    if Path("examples/wordcount.toml").exists():
-        commands.append(f"{program} job run examples/wordcount.toml")
+    commands, also = [f"{program} job run -- echo hello", f"{program} status"], ""
     header = shlex.quote(str(cluster.directory / CURL_HEADER))
     commands.append(f"curl -H @{header} --noproxy {HOST} http://{http}/api/v1/jobs")  # a proxy would see the token
     if (has_context := _has_context()) or not cluster.is_default:

@@ -4,7 +4,6 @@ import click
 
 from tiflow.base.startup import importing
 from tiflow.cli.common.command import command, only_on_linux
-from tiflow.cli.common.output import print_data, print_table
 
 
 @command(local=True)
@@ -60,8 +59,7 @@ from tiflow.cli.common.output import print_data, print_table
     is_flag=True,
     help="Restore jobs from the metadata database, after the disks of all masters were lost.",
 )
-@click.option("--print-timings", is_flag=True, help="Print all timeouts that follow from the settings, and exit.")
-def master(config: str | None, *, restore_from_metadata: bool, print_timings: bool, **overrides: object) -> int:
+def master(config: str | None, *, restore_from_metadata: bool, **overrides: object) -> int:
     """Run a master until SIGTERM or Ctrl-C.
 
     \b
@@ -75,11 +73,6 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
     from tiflow.config.master import load_master
 
     settings = load_master(config, **overrides)
-    if print_timings:
-        rows = settings.timings().table()
-        if not print_data([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows]):
-            print_table(("TIMING", "MS", "MEANING"), rows)
-        return 0
     from tiflow.daemon import log  # noqa: F401  first
     from tiflow.daemon.eventloop import prepare_grpc
 

@@ -20,7 +20,7 @@ from tiflow.views.alerts import alerts_of
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.diagnosis import Diagnosis
 from tiflow.views.events import ClusterEvent
-from tiflow.views.executors import STATES, by_name, find, matches
+from tiflow.views.executors import STATES, matches
 from tiflow.views.health import leader_of
 from tiflow.views.overview import ClusterOverview, Dashboard
 from tiflow.views.records import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo
@@ -67,10 +67,6 @@ class Admin:
         for wrong in set(states) - set(STATES):
             raise InvalidArgument(f"state = {wrong}: must be one of {', '.join(STATES)}")
         return tuple(one for one in self._masters.call(api.ListExecutors()) if matches(one, states, labels or {}))
-
-    def executor_info(self, name: str) -> ExecutorInfo:
-        """Return the executor that has this name, or had it last. Raises NotFound."""
-        return find(by_name(self.executors()), name)
 
     def executor_tasks(self, name: str) -> tuple[PlacedTask, ...]:
         """List the tasks of your projects that are placed on an executor, the oldest first. Raises NotFound."""
@@ -130,9 +126,9 @@ class Admin:
         """Place tasks on a drained executor again. Raises NotFound."""
         return self._masters.call(api.UndrainExecutor(name=name))
 
-    def raft_status(self, *, all: bool = True) -> tuple[MasterInfo, ...]:
-        """Return the state of each master, or only of the one that answers if `all` is False."""
-        return race(self._masters, api.RaftStatus(all=all), lambda found: not all or leader_of(found) is not None)
+    def raft_status(self) -> tuple[MasterInfo, ...]:
+        """Return the state of each master."""
+        return race(self._masters, api.RaftStatus(all=True), lambda found: leader_of(found) is not None)
 
     def overview(self) -> ClusterOverview:
         """Return the masters, what needs attention, and whether work is going through.

@@ -12,7 +12,7 @@ from tiflow.views.diagnosis import FAIL, Diagnosis
 
 
 def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:
-    """See `Client.diagnose`. `masters` may be the reason why there is no client."""
+    """See `Admin.diagnose`. `masters` may be the reason why there is no client."""
     if data_dir:
         require_linux("the check of a data directory", "run it on the machine of the master or executor")
     facts = Facts(client_error=masters) if isinstance(masters, str) else gather(masters)

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from tiflow.config.timings import TTL_PER_STRETCH
+from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import Backoff
 

@@ -16,7 +16,7 @@ from math import inf
 
 from msgspec import Struct
 
-from tiflow.config.timings import TTL_PER_STRETCH
+from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.sched.state.commit import State
 
 SMALL_CLUSTER = 100  #: number of executors up to which nothing is stretched or sampled

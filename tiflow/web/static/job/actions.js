@@ -132,13 +132,13 @@ function clone(job) {
 }
 
 export function JobActions({ job }) {
-  const isPool = job.type === "calls";
-  const canRetry = !isPool && !isLongRunning(job) && ["failed", "canceled"].includes(job.state);
+  const isOfClient = job.type === "calls";
+  const canRetry = !isOfClient && !isLongRunning(job) && ["failed", "canceled"].includes(job.state);
   const takesSignals = isWorkflow(job) && !job.ended_at_ms;
   return html`
     ${takesSignals && html`<${Action} needs="submitter" text="Signal" onClick=${() => sendSignal(job)} />`}
     ${canRetry && html`<${Action} needs="submitter" text="Retry" onClick=${() => retry(job)} />`}
-    ${!isPool && html`<${Action} needs="submitter" text="Clone" onClick=${() => clone(job)} />`}
+    ${!isOfClient && html`<${Action} needs="submitter" text="Clone" onClick=${() => clone(job)} />`}
     <${Orders} jobs=${[job]} />`;
 }
 

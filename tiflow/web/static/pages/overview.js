@@ -62,7 +62,7 @@ function More({ state }) {
 function Problems({ problems, more, warning }) {
   const rows = problems.map((one) => html`<${Problem} key="${one.state}/${one.name}/${one.at_ms}" ...${one} />`);
   const isFine = !problems.length && !warning;
-  return html`<${Section} title="Needs you" aside=${more.map((state) => html`<${More} state=${state} />`)}>
+  return html`<${Section} title="Needs attention" aside=${more.map((state) => html`<${More} state=${state} />`)}>
     ${rows.length > 0 && html`<ul class="card problems">${rows}</ul>`}
     ${isFine && html`<p class="card padded"><${State} of="healthy">No job or executor needs attention.<//></p>`}
     <${Note}>${warning && `This may be incomplete: ${warning}.`}<//>
@@ -153,8 +153,7 @@ export function NoJobs() {
   const command = `${CURL} ${new URL("api/v1/jobs", location.href)} --json '{"argv": ["sleep", "1"], "count": 50}'`;
   return html`<${Empty} title="Run your first job" command=${command}>
     Put your token into <code>TIFLOW_TOKEN</code> and paste this into a terminal, or use
-    ${" "}<code>tiflow job run FILE</code>.<br />
-    A pool of the Python client is listed only while it is open.
+    ${" "}<code>tiflow job run FILE</code>.
   <//>`;
 }
 

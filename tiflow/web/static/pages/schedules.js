@@ -28,7 +28,7 @@ const order = (verb, name) =>
 
 function Ticks({ name, next_at_ms }) {
   const isSoon = next_at_ms && next_at_ms < now.peek() + DAY_MS;
-  const answer = useData(isSoon && pathOf("schedules", name, `times?count=${TIMES_MAX}`), { everyMs: 60000 });
+  const answer = useData(isSoon && `${pathOf("schedules", name)}?times=${TIMES_MAX}`, { everyMs: 60000 });
   const all = answer.data?.times_ms ?? [];
   const times = all.filter((ms) => ms >= next_at_ms && ms < now.peek() + DAY_MS);
   const hasMore = all.length === TIMES_MAX && all.at(-1) === times.at(-1);
@@ -75,7 +75,7 @@ function Schedule(one) {
 const NoSchedules = () =>
   html`<${Empty} title="There are no schedules"
       command="tiflow deploy job.toml --id nightly --cron '30 2 * * *'">
-    A schedule runs a job file at fixed times.
+    A schedule runs a workflow or a job file at fixed times.
   <//>`;
 
 const NoMatch = () => html`<${Empty} title="No schedule matches"><a href="#/schedules">Clear the filter</a><//>`;

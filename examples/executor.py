@@ -1,6 +1,6 @@
 """A `concurrent.futures.Executor` that calls functions of this script on a cluster.
 
-.venv/bin/python examples/pool.py
+.venv/bin/python examples/executor.py
 """
 
 import os
@@ -18,12 +18,12 @@ def lines(path: str) -> int:
 
 def main() -> None:
     paths = sorted(map(str, Path(sysconfig.get_path("stdlib")).glob("*.py")))
-    with tiflow.connect() as client, client.executor() as pool:
-        counts = dict(zip(paths, pool.map(lines, paths, chunksize=10), strict=True))
+    with tiflow.connect() as client, client.executor() as executor:
+        counts = dict(zip(paths, executor.map(lines, paths, chunksize=10), strict=True))
         longest = sorted(paths, key=counts.__getitem__)[-10:]
 
         print(f"the 10 longest modules of {len(paths)}:")
-        futures = {pool.submit(os.path.getsize, path): path for path in longest}
+        futures = {executor.submit(os.path.getsize, path): path for path in longest}
         for future in as_completed(futures):
             path = futures[future]
             print(f"{counts[path]:7,} lines {future.result():9,} bytes  {Path(path).name}")

@@ -1,21 +1,17 @@
 """The routes for workflows."""
 
-from contextlib import suppress
-from random import SystemRandom
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from tiflow.base.clock import SystemClock
-from tiflow.base.ids import new_id
-from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.views.steps import StepInfo, job_steps
 from tiflow.web.engine import Job
-from tiflow.web.jobs import submitted
+from tiflow.web.jobs import start
 from tiflow.web.route import Call, Empty, Paging, Parameters
 
 
@@ -44,16 +40,9 @@ class Steps(Struct, frozen=True):
 
 
 async def start_job(call: Call) -> Job:
-    body, token, now_ms = call.body, call.token(), SystemClock().now_ms()
+    name, body = call.path["name"], call.body
     items = (_encode("args and kwargs", [{"args": body.args, "kwargs": body.kwargs}]),)
-
-    async def start(id: str) -> Job:
-        return submitted(await call.ask(api.StartJob(call.path["name"], id, items, token, now_ms)))
-
-    while not (body.id or call.key):
-        with suppress(AlreadyExists):  # see `new_id`
-            return await start(new_id(SystemRandom(), now_ms))
-    return await start(body.id or f"k-{token[:20]}")
+    return await start(call, body.id, lambda id, token, now_ms: api.StartJob(name, id, items, token, now_ms))
 
 
 async def send_signal(call: Call) -> Empty:
@@ -70,7 +59,7 @@ def _encode(key: str, value: Any) -> bytes:
 
 
 async def list_steps(call: Call) -> Steps:
-    start = call.position(api.Count, call.query.start)
-    page = await call.ask(api.ListSteps(call.path["id"], start=start, limit=call.query.size))
+    first = call.position(api.Count, call.query.start)
+    page = await call.ask(api.ListSteps(call.path["id"], start=first, limit=call.query.size))
     shown = await call.master.compute(lambda: job_steps(page), call.by)
     return Steps(shown.steps, call.page_token(page.next) if page.next else "", page.total, page.signals)
