@@ -99,14 +99,14 @@ def test_a_terminal_gets_fitted_tables_without_markup(job: Job, cluster: Cluster
     job("run -d --id marked --set retries=0 -- sh -c 'printf \"[bold]\\033[2J%0200d\" 0 >&2; exit 1'")
     job("wait marked -q", 1)
 
-    def shown(line: str, until: bytes) -> str:
+    def shown(line: str, until: bytes, times: int = 1) -> str:
         ours, theirs = pty.openpty()
-        env = os.environ | cluster.client_environment() | {"COLUMNS": "100", "TERM": "xterm"}
+        env = os.environ | cluster.client_environment() | {"COLUMNS": "100", "LINES": "24", "TERM": "xterm"}
         with subprocess.Popen([sys.executable, "-m", "tiflow", *line.split()], stdout=theirs, env=env) as process:
             os.close(theirs)
             try:
                 data = b""
-                while until not in data:
+                while data.count(until) < times:
                     data += os.read(ours, 1 << 16)
             finally:
                 process.kill()
@@ -118,7 +118,11 @@ def test_a_terminal_gets_fitted_tables_without_markup(job: Job, cluster: Cluster
     assert "exit code 1: [bold]" in table
     assert max(map(len, table.splitlines())) <= 100
     job("run -d --id stuck --set gpu=1 -- true")
-    assert "Masters" in shown("status --watch", b"WAITS FOR")
+    for number in range(4):  # each failure is an alert
+        job(f"run --id broken{number} -- sh -c 'exit {number + 2}'", 1)
+    first_frame = shown("status --watch", b"press Ctrl-C", times=2)
+    assert "Masters" in first_frame
+    assert "WAITS FOR" in first_frame
     job("cancel stuck")
 
 

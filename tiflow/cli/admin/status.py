@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tiflow.views.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
 
 ALERTS_MAX = 6  #: so that the output fits 24 lines
+WATCHED_ALERTS_MAX = 2  #: leaves room for the table of jobs
 JOINED_MAX = 5
 WATCHED_JOBS_MAX = 10
 JOB_STATES = ("running", "waiting", "pausing", "paused", "canceling", "failed", "canceled", "succeeded")
@@ -83,7 +84,11 @@ def _show_alerts(alerts: Sequence["Alert"]) -> None:
     for at, alert in enumerate(alerts):  # many alerts of one topic must not hide the others
         ranks.append((seen[alert.topic], at))
         seen[alert.topic] += 1
-    shown = sorted(at for _, at in sorted(ranks)[: None if is_wide() else ALERTS_MAX])
+    ranks.sort()
+    if not is_wide():
+        alerts_max = WATCHED_ALERTS_MAX if given().watch and is_live() else ALERTS_MAX
+        ranks = ranks[:alerts_max]
+    shown = sorted(at for _, at in ranks)
     width = max(40, shutil.get_terminal_size().columns - 2) if is_live() else 10_000
     if shown:
         echo()
