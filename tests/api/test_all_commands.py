@@ -54,6 +54,7 @@ def test_each_command_has_a_line():
     assert {name_of(line.text) for line in LINES} == COMMANDS.keys() - OTHERS
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("text", REMOTE)
 def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tiflow.cli.common.connection.REFUSED_S", 0.0)
@@ -91,6 +92,7 @@ def test_the_shell_completes_names(cluster: Cluster, capfd, monkeypatch: pytest.
     assert complete("job get ", "127.0.0.1:1") == set()
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("args", ["status", "job list", "job cancel --all --search none --yes"])
 def test_a_command_loads_no_large_library_that_it_does_not_need(cluster: Cluster, args: str):
     """Imports are most of the CPU time of a command, which `make bench NAME=cli` measures."""
@@ -104,6 +106,7 @@ assert not (loaded := sys.modules.keys() & large.split()), loaded
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("args", ["status >&-", "job list -q >&- 2>&-", "job list --watch | head -c 1 >/dev/null"])
 def test_a_command_ends_if_nobody_reads_its_output(cluster: Cluster, args: str):
     command = f"{sys.executable} -m tiflow --master-addrs {cluster.master_addrs} {args}"

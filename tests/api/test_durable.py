@@ -131,6 +131,7 @@ def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(lo
     assert (names(log), error.args[0] != key) == (["flaky"] * 3, True)
 
 
+@pytest.mark.tier(2)
 def test_what_depends_on_timing_is_the_same_in_a_replay(tmp_path: Path):
     def race():
         slow, fast = wait_for.submit(tmp_path / "gate", "slow"), same.submit("fast")
@@ -268,6 +269,7 @@ def test_concurrency_holds_for_steps_with_different_options():
     assert first[1] <= second[0]
 
 
+@pytest.mark.tier(2)
 def test_large_values_copies_async_tasks_and_limits():
     @tiflow.task
     async def double(x):
@@ -445,6 +447,7 @@ def in_a_thread():
         return pool.submit(same, 1).result()
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize(
     ("function", "message"),
     [

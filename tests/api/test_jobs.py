@@ -26,6 +26,7 @@ def test_results_come_back_in_the_order_of_the_items(cluster: Cluster):
     assert job.info().state == "succeeded"
 
 
+@pytest.mark.tier(2)
 def test_each_of_ten_thousand_tasks_finishes_once(cluster: Cluster):
     client = cluster.client()
     job = start_map(client, "marks:echo", range(10_000), path=WORK)
@@ -37,6 +38,7 @@ def test_each_of_ten_thousand_tasks_finishes_once(cluster: Cluster):
     assert sorted(finishes) == list(range(10_000))
 
 
+@pytest.mark.tier(2)
 def test_a_small_job_is_placed_in_the_log_entry_that_submits_it(cluster: Cluster):
     """So a job needs only two commits. The second one is for its end."""
     client = cluster.client()
@@ -166,6 +168,7 @@ def test_a_worker_process_that_dies_fails_only_its_own_task(cluster: Cluster):
     assert list(others.results()) == list(range(50))
 
 
+@pytest.mark.tier(2)
 def test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks(cluster: Cluster, tmp_path: Path):
     client, file = cluster.client(), tmp_path / "marks"
 
@@ -197,6 +200,7 @@ def test_a_task_that_times_out_fails(cluster: Cluster):
     assert "timed out" in python.info().error
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("kind", ["python", "command"])
 def test_a_job_that_is_canceled_does_not_wait_for_its_tasks_to_finish(cluster: Cluster, kind: str):
     client = cluster.client()

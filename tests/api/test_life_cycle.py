@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
@@ -10,6 +12,7 @@ from tests.support.work import marks
 WORK = [str(Path(marks.__file__).parent)]
 
 
+@pytest.mark.tier(2)
 def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_path: Path):
     client, gate = cluster.client(), tmp_path / "gate"
     job = start_map(client, "marks:gated", [str(gate)] * 12, path=WORK, id="pausable")

@@ -33,6 +33,8 @@ from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.python import calls
 from tiflow.rpc import api
 
+pytestmark = pytest.mark.tier(2)  # the contract test covers executors in the first tier
+
 LONG_S = 30 * SLOWDOWN  #: time limit for each future
 
 
@@ -610,7 +612,6 @@ def run_python(cluster: Cluster, *argv: str, input: str | None = None, cwd: Path
     return done.stdout
 
 
-@pytest.mark.tier(2)
 @pytest.mark.parametrize("name", ["everyday.py", "identities.py"])
 def test_everyday_python_gives_the_same_results_as_in_a_process_pool(cluster: Cluster, tmp_path: Path, name: str):
     script = str(REPOSITORY / "tests/support/work" / name)

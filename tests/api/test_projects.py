@@ -13,6 +13,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
 WORK = str(Path(marks.__file__).parent)
 
 
+@pytest.mark.tier(2)
 @pytest.mark.usefixtures("admin")
 def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     shown = cluster.cli(
@@ -45,6 +46,7 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     assert "team" not in [one.name for one in client.projects.list()]
 
 
+@pytest.mark.tier(2)
 def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Cluster):
     """The short tasks of the large job fill the backlogs of all executors, which are refilled all the time."""
     client = cluster.client()

@@ -58,6 +58,7 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
     assert http.send("GET", f"jobs?page_token={first['next_page_token']}")[0] == 400
 
 
+@pytest.mark.tier(2)
 def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     items = [-1 if index in (4_095, 4_096, 9_000) else 1 for index in range(9_001)]
     http("POST", "jobs", {"id": "rare", "function": "math:sqrt", "items": items, "retries": 0})

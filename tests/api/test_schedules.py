@@ -15,6 +15,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec
 TRUE = JobSpec("", (GroupSpec("g", Command(("true",))),))
 
 
+@pytest.mark.tier(2)
 def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     (tmp_path / "job.toml").write_text('argv = ["true"]\nid = "not used"\n'.replace("not used", "other"))
     file = str(tmp_path / "job.toml")
@@ -43,6 +44,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     assert cluster.client().job(run).info().state == "succeeded", "its jobs are kept"
 
 
+@pytest.mark.tier(2)
 def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp_path: Path):
     client, monday, tuesday = cluster.client(), tmp_path / "monday.csv", tmp_path / "tuesday.csv"
     monday.touch()

@@ -56,6 +56,7 @@ def run(index):
 """
 
 
+@pytest.mark.tier(2)
 def test_each_python_task_finds_the_project_as_it_was_sent(cluster: Cluster, project: Path):
     write({"src/vandal/__init__.py": VANDAL, "data/a.txt": "a", "data/b.txt": "b", "run.sh": ""})
     os.mkdir("empty")
@@ -155,6 +156,7 @@ def outer(addresses):
 """
 
 
+@pytest.mark.tier(2)
 def test_the_jobs_of_a_task_get_its_copy(cluster: Cluster, project: Path, monkeypatch):
     monkeypatch.setattr(packs, "COPIED_BYTES_MAX", 1_000_000)
     write({"nesting.py": NESTING, "large": "x" * 2_000_000})
@@ -181,6 +183,7 @@ def test_a_job_file_sends_its_script_and_the_file_of_each_task(cluster: Cluster,
     assert f"files.working_dir: {project}" in " ".join(cluster.cli("job", "get", job.id, "--spec").stdout.split())
 
 
+@pytest.mark.tier(2)
 def test_python_tasks_see_only_their_own_inputs(cluster: Cluster, project: Path):
     names = [f"data/{number}" for number in range(600)]
     write({name: name for name in names})

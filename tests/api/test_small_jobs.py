@@ -25,6 +25,7 @@ TaskReports._propose_events = held
 """
 
 
+@pytest.mark.tier(2)
 def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(cluster: Cluster):
     leader = cluster.wait_leader()
     status = cluster.status()
@@ -37,6 +38,7 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
         eventually(lambda: client.admin.raft_status(all=False)[0].role == "leader")
 
 
+@pytest.mark.tier(2)
 def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
     def calls() -> int:
         gc.collect()

@@ -274,6 +274,7 @@ async def test_astart_does_not_borrow_the_connection_of_another_coroutine(cluste
         assert used is not other
 
 
+@pytest.mark.tier(2)
 def test_a_connection_ends_with_its_process_and_no_other(cluster: Cluster, tmp_path: Path):
     script = """
 import multiprocessing, os, pathlib, sys, time, tiflow
@@ -321,6 +322,7 @@ def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected:
         list(results)
 
 
+@pytest.mark.tier(2)
 def test_progress_is_shown_in_a_terminal(cluster: Cluster, tmp_path: Path):
     gate = tmp_path / "gate"
     script = f"""
@@ -364,6 +366,7 @@ def python(directory: Path, script: str, **variables: str) -> subprocess.Popen[s
     )
 
 
+@pytest.mark.tier(2)
 def test_a_configured_cluster_that_is_down_is_not_replaced_by_a_local_one(tmp_path: Path):
     script = "import tiflow; print('local' in repr(tiflow.connect()))"
     with python(tmp_path, script, TIFLOW_MASTER_ADDRS="127.0.0.1:1") as process:

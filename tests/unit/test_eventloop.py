@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -17,6 +19,7 @@ def test_grpc_is_not_imported_before_it_is_prepared():
     assert run(f"import sys, {modules}; print('grpc' in sys.modules)") == "False\n"
 
 
+@pytest.mark.tier(2)
 def test_a_long_running_process_does_not_load_rich_but_others_can():
     program = "import sys, tiflow.daemon.log, tiflow.master.main; print('rich' in sys.modules); import rich.console"
     assert run(program) == "False\n"

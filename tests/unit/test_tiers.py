@@ -25,6 +25,7 @@ def test_other_database(): pytest.skip("not applicable: only MySQL has tags")
 """
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize(
     ("args", "summary"),
     [

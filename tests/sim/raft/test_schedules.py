@@ -47,6 +47,7 @@ def test_no_schedule_violates_an_invariant(pool, seeds):
     assert _findings(pool, [Task(seed) for seed in seeds]) == []
 
 
+@pytest.mark.tier(2)
 def test_schedules_make_progress(pool):
     """A schedule in which no request succeeds would prove nothing."""
     outcomes = pool.map(run, range(20))
@@ -74,6 +75,7 @@ def test_every_planted_bug_is_found(pool):
     assert _findings(pool, [task._replace(bug=None) for task in tasks]) == []
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("name", STORIES)
 def test_each_story_finds_its_planted_bug(name):
     STORIES[name]()

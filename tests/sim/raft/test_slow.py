@@ -76,6 +76,7 @@ def assert_stable_leader(world):
     assert leader.node.term == term
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize(("pause_s", "write_s"), [(1.5, 0), (0, 1.5), (0.6, 0.6)])
 def test_slow_members_elect_a_leader_and_keep_it(seed, pause_s, write_s):

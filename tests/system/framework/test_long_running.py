@@ -76,7 +76,6 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
         job.assert_exact()
 
 
-@pytest.mark.tier(1)
 def test_stuck_workers_are_shown_and_replaced(new_cluster: NewCluster):
     types = {"job-types": {"hanging": "tests.support.work.hanging:Hanging"}}
     cluster = new_cluster(masters=1, executors=1, slots=6, executor_config=types)

@@ -193,6 +193,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
 
 
+@pytest.mark.tier(2)
 def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Callers):
     admin, submitter = callers.admin, callers.client(callers.token("submitter", "green"))
     viewer, before = callers.client(callers.token("viewer", "green")), admin.admin.cluster_status().archived
@@ -250,6 +251,7 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
     assert [step.preview for step in steps_of(viewer.job(job.id)).steps] == ["", "7"]
 
 
+@pytest.mark.tier(2)
 def test_a_project_cannot_fill_the_masters(callers: Callers):
     callers.admin.projects.set("greedy")
     greedy = callers.client(callers.token("submitter", "greedy"))
@@ -335,6 +337,7 @@ rate_limits.Allowance._wait = wait
 """
 
 
+@pytest.mark.tier(2)
 def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Path):
     held = tmp_path / "held"
     patches = {"m1": HOLD_CALLS.format(path=str(held))}

@@ -60,6 +60,7 @@ PATTERNS += ["?.py", "??.py", "[a-k].py", "[!a].py", "[a", r"\[a]", "[]-]"]
 PATTERNS += [r"\#a", "#a", r"\!a", "a\\", "data[/]k.py", "data//k.py", "/", r"a\ ", "a.py  ", "x.csv\r"]
 
 
+@pytest.mark.tier(2)
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_the_files_are_those_that_git_does_not_ignore(tmp_path: Path):
     rng, apps = random.Random(1), [tmp_path / str(number) for number in range(250)]

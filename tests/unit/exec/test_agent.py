@@ -566,9 +566,13 @@ EVENTS = st.lists(
 )
 
 
-@settings(max_examples=400, deadline=None)
-@given(EVENTS, st.integers(1, 3))
-def test_in_any_order_nothing_outlives_the_lease_and_each_end_is_reported_once(events, slots):
+@pytest.mark.parametrize("examples", [80, pytest.param(400, marks=pytest.mark.tier(2))])
+def test_in_any_order_nothing_outlives_the_lease_and_each_end_is_reported_once(examples: int):
+    check = given(EVENTS, st.integers(1, 3))(check_events)
+    settings(max_examples=examples)(check)()
+
+
+def check_events(events, slots):
     agent = Agent(slots)
     world = World(agent, slots)
     world.do(agent.grant(1.0, 0.0))

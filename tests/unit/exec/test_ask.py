@@ -20,6 +20,7 @@ finally:
 """
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("when", ["before the request", "before it has read it", "in the reply"])
 def test_a_process_leaves_if_its_agent_dies(popen, tmp_path: Path, when: str):
     agent, theirs = socket.socketpair()

@@ -201,6 +201,7 @@ def inside(cgroup: Path) -> set[str]:
     return {name for _, names, _ in os.walk(cgroup) for name in names if not name.startswith("tiflow")}
 
 
+@pytest.mark.tier(2)
 async def test_a_process_in_another_session_without_environment_dies_with_its_attempt(
     start, leader, tasks, tmp_path, cgroup
 ):
@@ -226,6 +227,7 @@ async def test_a_process_in_another_session_without_environment_dies_with_its_at
     assert not list(cgroup.glob("tiflow-*"))
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("with_guardian", [False, True])
 async def test_no_cgroup_is_left_after_an_executor_was_killed(start, leader, cgroup, with_guardian):
     executor = await start(leader, limits={"cgroup": str(cgroup)})

@@ -19,6 +19,7 @@ from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 # ---- files and disk space
 
 
+@pytest.mark.tier(2)
 async def test_results_and_logs_of_a_deleted_job_are_removed(start, leader, tasks):
     executor = await start(leader)
     leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([1_000])))
@@ -77,6 +78,7 @@ async def test_an_executor_survives_a_disk_without_any_free_space(start, leader,
     await eventually(lambda: reported_tasks(journal.read(str(executor.data_dir / "journal"))[1]) >= {(4, 0)})
 
 
+@pytest.mark.tier(2)
 async def test_a_task_with_too_many_processes_or_too_large_files_fails_and_others_continue(
     start, leader, tasks, tmp_path, small_disk
 ):

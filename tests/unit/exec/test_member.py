@@ -62,6 +62,7 @@ assert not {"structlog", "importlib.metadata", "ctypes", "grpc", "google.protobu
 """
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize(
     ("what", "lines"),
     [

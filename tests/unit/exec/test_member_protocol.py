@@ -190,6 +190,7 @@ async def test_questions_are_refused_while_too_many_are_pending():
         assert await one.link.ask(protocol.Get("again")) is None
 
 
+@pytest.mark.tier(2)
 async def test_questions_are_refused_while_the_pending_ones_are_too_large():
     async with two_sides() as (one, other):
         other.may_answer.clear()

@@ -71,6 +71,7 @@ def test_what_tasks_need_is_not_hidden():
     assert (policy.hidden, policy.exposed, policy.in_tmp) == ([DATA], ["/opt"], ["/tmp/py"])
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("kind", ["command", "python"])
 async def test_without_a_sandbox_a_task_that_kills_the_guardian_fails_if_no_other_task_ran(
     start, leader, tasks, kind

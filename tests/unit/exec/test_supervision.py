@@ -87,6 +87,7 @@ async def test_a_bug_in_building_an_environment_fails_its_tasks(tmp_path: Path, 
     assert tracebacks(logs) == ["preparation_failed"]
 
 
+@pytest.mark.tier(2)
 async def test_a_bug_in_killing_all_tasks_stops_the_executor(tmp_path: Path):
     async def lose_the_lease() -> None:
         async with Scope("executor") as tasks:

@@ -59,6 +59,7 @@ def test_only_workers_whose_declaration_differs_are_replaced_and_the_old_ones_en
 declarations = st.dictionaries(st.sampled_from("abc"), st.integers(1, 2))
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=100, deadline=None)
 @given(steps=st.lists(st.tuples(declarations, st.floats(0, 3), st.sampled_from(["", "a", None])), max_size=6))
 def test_the_workers_match_the_last_declaration_whatever_is_interrupted(steps: list[Any]):

@@ -120,6 +120,7 @@ def test_workers_resume_from_their_checkpoints_and_the_job_master_is_notified():
     assert Count.happened.count(("started", "part-0")) == 2
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), seed=st.integers(0, 1 << 30))
 def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int):

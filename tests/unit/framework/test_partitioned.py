@@ -21,6 +21,7 @@ def test_ranges_contain_each_number_once(start: int, stop: int, count: int):
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=40, deadline=None)
 @given(steps=st.lists(st.tuples(st.floats(0, 1), st.sampled_from([1, 3, 9, "restart", "", "worker-0"])), max_size=6))
 def test_the_result_is_exact_and_only_crashes_repeat_a_step(steps: list[Any]):
@@ -123,6 +124,7 @@ def test_a_failing_partition_stops_no_other_and_a_typo_can_be_corrected_before_t
     testing.run(scenario())
 
 
+@pytest.mark.tier(2)
 def test_all_partitions_are_served_while_slots_are_missing_and_the_workers_return_with_them():
     served: dict[int, str] = {}
 

@@ -223,6 +223,7 @@ def test_checkpoints_contain_matching_revisions_and_counts(source: FakeSource):
     testing.run(scenario())
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=60, deadline=None)
 @given(data=st.data(), seed=st.integers(0, 1 << 30))
 def test_counts_are_exact_whatever_fails(data: st.DataObject, seed: int):

@@ -275,6 +275,7 @@ def test_concurrent_changes_are_all_counted(server: SourceServer):
     assert max(one["revision"] for one in counts.values()) == 200
 
 
+@pytest.mark.tier(2)
 def test_the_source_runs_as_a_program_and_prints_its_address(popen):
     program = [sys.executable, "-m", "tiflow.job_types.fake.source", "--addr"]
     with closing(socket.create_server((LOOPBACK, 0))) as taken:

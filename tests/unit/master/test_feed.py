@@ -151,6 +151,7 @@ class Commands(test_machine.MachineTest):
         asyncio.run(follow(self.log, Random(self.seed)))
 
 
+@pytest.mark.tier(2)
 def test_the_copy_of_a_client_equals_the_state_after_each_message(monkeypatch: pytest.MonkeyPatch):
     for name, module in list(sys.modules.items()):
         if name.startswith("tiflow.") and "CHUNK_TASKS" in vars(module):

@@ -281,6 +281,7 @@ async def test_the_leader_holds_one_list_of_kept_jobs_per_executor():
     await stage.end()
 
 
+@pytest.mark.tier(2)
 async def test_a_bug_in_rebalancing_does_not_end_the_term(monkeypatch: pytest.MonkeyPatch):
     """A new term renews all leases, so a leader that began one in each round would never expire an executor."""
     find = AsyncMock(side_effect=KeyError("a bug"))

@@ -81,6 +81,7 @@ async def test_the_largest_entry_passes_and_a_larger_one_is_refused(cluster):
     await cluster.agree(1)
 
 
+@pytest.mark.tier(2)
 async def test_proposals_are_rejected_when_too_many_are_pending(make_cluster):
     cluster = make_cluster(**NO_TIMEOUTS)
     await cluster.start()

@@ -93,6 +93,7 @@ def firewall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Firewall]:
         served.stop(0).wait()
 
 
+@pytest.mark.tier(2)
 def test_a_connection_that_was_dropped_silently_is_replaced_and_the_call_succeeds(
     firewall: Firewall, monkeypatch: pytest.MonkeyPatch
 ):

@@ -68,6 +68,7 @@ def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]])
         assert list(table.of_group(1, "a", failed_only=True)) == failed
 
 
+@pytest.mark.tier(2)
 def test_every_kind_of_job_returns_from_the_archive_unchanged(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(unarchive, "PART_RECORDS", 20)
     cluster, changes = Cluster(), []

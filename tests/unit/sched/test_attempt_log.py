@@ -86,6 +86,7 @@ def test_ten_thousand_short_tasks_have_a_short_story(cluster):
     assert sum(map(len, story.blocks)) < 10_000
 
 
+@pytest.mark.tier(2)
 def test_the_size_of_stories_is_limited_and_dropped_steps_are_counted(cluster):
     cluster.limit(attempt_log_chars_max=10_000, attempt_logs_chars_max=15_000)
     executor, jobs = cluster.register(slots=500), [cluster.submit(id, count=500) for id in "ab"]

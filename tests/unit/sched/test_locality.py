@@ -98,6 +98,7 @@ def test_the_rules_of_the_job_come_first(place, fields: dict[str, Any], expected
     assert place(4, {blob(1): "d"}, count=3, attachments=(Attachment(blob(1)),), **fields) == expected
 
 
+@pytest.mark.tier(2)
 @given(
     jobs=st.lists(st.lists(st.integers(0, 3), min_size=1, max_size=12), min_size=1, max_size=3),
     where=st.dictionaries(st.builds(blob, st.integers(0, 3)), st.text("abcdx", max_size=3)),

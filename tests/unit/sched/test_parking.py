@@ -118,6 +118,7 @@ def calls(work: Callable[[], object]) -> int:
     return len(events)
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("reason", REASONS)
 def test_waiting_jobs_do_not_add_to_the_work_for_another_job(reason):
     def work(count: int) -> int:

@@ -245,6 +245,7 @@ def test_projects_take_turns_according_to_their_weights_if_there_are_fewer_slots
     assert all(abs(counts[name] - 40 * weight) <= 10 for name, weight in (("a", 1), ("b", 3), ("c", 1))), counts
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("project", ["default", "other"])
 @pytest.mark.parametrize("crowd", [1, 7])
 @pytest.mark.parametrize("slots", [1, 8])

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -56,6 +57,7 @@ def counts(cluster: Cluster) -> list[int]:
     return [found[uid] for uid in sorted(cluster.state.executors)]
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=50, deadline=None)
 @given(slots=st.lists(st.integers(13, 60), min_size=2, max_size=5), workers=st.integers(1, 12))
 def test_workers_are_even_after_executors_have_joined_and_none_moves_twice(slots: list[int], workers: int):

@@ -1,5 +1,6 @@
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import msgpack
@@ -15,6 +16,7 @@ def count(value: Any) -> int:
     return 1 + sum(map(count, parts))
 
 
+@pytest.mark.tier(2)
 @given(st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=10))
 @example([["a" * size, b"\x91" * size, msgpack.Ext(1, b"\x91" * size)] for size in SIZES])
 @example([[[0] * size, dict.fromkeys(range(size))] for size in SIZES[:-1]])

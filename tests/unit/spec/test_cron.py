@@ -115,6 +115,7 @@ def test_an_expression_that_no_date_matches_is_refused():
 words = st.text(st.sampled_from("0123456789*/-,#LW MONJA"), max_size=30)
 
 
+@pytest.mark.tier(2)
 @given(cron=words | st.lists(words, min_size=5, max_size=6).map(" ".join), after_ms=st.integers(0, 4_000_000_000_000))
 @settings(max_examples=300, deadline=None)
 def test_any_text_yields_times_or_an_invalid_argument_error(cron: str, after_ms: int):
