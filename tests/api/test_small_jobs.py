@@ -10,6 +10,7 @@ from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually
 from tiflow.base import ids
 from tiflow.client.calls import job as calls_job
+from tiflow.rpc import api
 from tiflow.rpc.channel import Call
 
 #: the ends of tasks are not proposed while the file `hold` exists
@@ -35,7 +36,7 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
             assert list(start_map(client, "operator:neg", [number]).results()) == [-number]
 
         assert cluster.status()[leader].last_index - status[leader].last_index < 50 * 2.5
-        eventually(lambda: client.admin.raft_status(all=False)[0].role == "leader")
+        eventually(lambda: client._masters.call(api.RaftStatus())[0].role == "leader")
 
 
 @pytest.mark.tier(2)

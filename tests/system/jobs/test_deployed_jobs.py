@@ -195,7 +195,7 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
     [
         ("my-jobs.py", "", "'my-jobs' is not a module name"),
         ("queue.py", "", "another module named queue"),
-        ("empty.py", "from shop import order", "empty.py: has no jobs"),
+        ("empty.py", "from shop import order", "empty.py: has no workflows"),
         ("broken.py", "import missing", "broken.py:2: cannot be imported: ModuleNotFoundError"),
         ("eager.py", "from shop import echo\ntiflow.connect(); echo.start()", "move the submission below"),
         (
