@@ -23,9 +23,8 @@ def test_a_path_of_windows_becomes_an_absolute_path_of_linux(given: str, sent: s
     own = paths.absolute(given, r"C:\shop")
 
     assert paths.for_executors(own) == paths.for_executors(sent) == sent
-    assert paths.for_client(sent) == own
 
 
 def test_paths_of_linux_stay_as_they_are():
     for path in (r"C:\shop", "/C:/shop", r"/a\b"):
-        assert paths.for_executors(path) == paths.for_client(path) == paths.with_slashes(path) == path
+        assert paths.for_executors(path) == paths.with_slashes(path) == path

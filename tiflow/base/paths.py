@@ -5,7 +5,6 @@ r"""Converts the paths of a client to those of executors, which run Linux. Only 
 
 import os
 import posixpath
-import re
 
 
 def with_slashes(path: str) -> str:
@@ -15,11 +14,6 @@ def with_slashes(path: str) -> str:
 def for_executors(path: str) -> str:
     """Return a path as a job has it in the cluster."""
     return f"/{with_slashes(path)}" if os.path.splitdrive(path)[0] and path[0] != "/" else path
-
-
-def for_client(path: str) -> str:
-    """The inverse of `for_executors`."""
-    return os.path.normpath(path[1:]) if os.sep != "/" and re.match(r"/(\w:|//)", path) else path
 
 
 def is_of_executors(path: str | os.PathLike[str]) -> bool:

@@ -1,0 +1,107 @@
+"""The channel of clients behaves like grpcio's channel, against a real grpcio server."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from random import Random
+from threading import Event
+from typing import Any
+
+import grpc
+import pytest
+
+from tiflow.base.grpc_channel import new_channel
+from tiflow.rpc.channel import WINDOW_BYTES, Channel
+from tiflow.rpc.options import CHANNEL_OPTIONS, MESSAGE_BYTES_MAX
+from tiflow.rpc.to_peers import Channels
+
+LARGE = Random(0).randbytes(WINDOW_BYTES + 1)
+
+
+def echo(request: bytes, context: Any) -> Iterator[bytes]:
+    yield request
+
+
+def repeat(request: bytes, context: Any) -> Iterator[bytes]:
+    yield from [request] * 3
+
+
+def too_much(request: bytes, context: Any) -> Iterator[bytes]:
+    yield bytes(MESSAGE_BYTES_MAX + 1)
+
+
+def fail_late(request: bytes, context: Any) -> Iterator[bytes]:
+    yield request
+    context.set_trailing_metadata((("reason", "late"),))
+    context.abort(grpc.StatusCode.NOT_FOUND, "kein Glück: 100%\n")
+
+
+def show_metadata(request: bytes, context: Any) -> Iterator[bytes]:
+    metadata = dict(context.invocation_metadata())
+    yield metadata["text"].encode() + metadata["bytes-bin"]
+
+
+def hang(request: bytes, context: Any) -> Iterator[bytes]:
+    ended = Event()
+    if context.add_callback(ended.set):
+        yield request
+        ended.wait()
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    methods = echo, repeat, too_much, fail_late, show_metadata, hang
+    handlers = {method.__name__: grpc.unary_stream_rpc_method_handler(method) for method in methods}
+    options = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)]
+    with ThreadPoolExecutor(32) as threads:
+        server = grpc.server(threads, [grpc.method_handlers_generic_handler("test", handlers)], options=options)
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        yield f"127.0.0.1:{port}"
+        server.stop(None).wait()
+
+
+def outcome(channel: Any, method: str, request: bytes) -> list[object]:
+    metadata = ("text", "plain"), ("bytes-bin", b"\xff\0")
+    seen: list[object] = []
+    try:
+        for reply in channel.unary_stream(f"/test/{method}")(request, timeout=60, metadata=metadata):
+            seen.append(hash(reply))
+    except grpc.RpcError as error:
+        seen += [error.code(), dict(error.trailing_metadata()).get("reason")]
+        if error.code() is grpc.StatusCode.NOT_FOUND:
+            seen.append(error.details())
+    return seen
+
+
+def test_replies_and_errors_equal_those_of_grpcio(address: str):
+    calls = [(method, b"") for method in ("echo", "too_much", "fail_late", "show_metadata", "unknown")]
+    calls += [("repeat", LARGE), ("unknown", LARGE), ("echo", bytes(MESSAGE_BYTES_MAX + 1)), ("echo", b"last")]
+    ours = Channel(address, None)
+    with new_channel(address, None, CHANNEL_OPTIONS, aio=False) as theirs:
+        for method, request in calls:
+            assert outcome(ours, method, request) == outcome(theirs, method, request), method
+
+
+def test_a_canceled_call_never_disturbs_the_next_call_on_its_connection(address: str):
+    channel = Channel(address, None)
+
+    def work(number: int) -> None:
+        request = str(number).encode()
+        call = channel.unary_stream("/test/hang" if number % 2 else "/test/repeat")(request, timeout=60)
+        assert next(call) == request
+        canceling = cancelers.submit(call.cancel)
+        with suppress(grpc.RpcError):
+            assert set(call) <= {request}
+        canceling.result()
+        assert channel.unary_unary("/test/echo")(request * 2, timeout=60) == request * 2
+
+    with ThreadPoolExecutor(4) as cancelers, ThreadPoolExecutor(4) as callers:
+        list(callers.map(work, range(200)))
+
+
+async def test_a_server_that_is_stopping_can_still_call_its_peers(address: str):
+    channels = Channels(None)
+    for _ in range(2):
+        assert await anext(aiter(channels._channel(address).unary_stream("/test/echo")(b"hello"))) == b"hello"
+        await channels.close()
