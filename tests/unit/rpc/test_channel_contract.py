@@ -66,7 +66,7 @@ def outcome(channel: Any, method: str, request: bytes) -> list[object]:
     seen: list[object] = []
     try:
         for reply in channel.unary_stream(f"/test/{method}")(request, timeout=60, metadata=metadata):
-            seen.append(hash(reply))
+            seen.append(hash(reply))  # noqa: PERF401  the replies before an error count
     except grpc.RpcError as error:
         seen += [error.code(), dict(error.trailing_metadata()).get("reason")]
         if error.code() is grpc.StatusCode.NOT_FOUND:
