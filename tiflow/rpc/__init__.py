@@ -18,5 +18,5 @@ The other modules are shared:
 - `status` converts tiflow's errors to gRPC statuses and back, and tells whether a write may have had an effect.
 - `server` identifies callers, for the servers of masters and executors. `options` has the gRPC options.
 - `executor_calls` builds calls to an executor, and chooses the executors that may have a log or a result.
-- `host` and `own_task` describe the calling process.
+- `metadata`, `host` and `own_task` describe the calling process.
 """

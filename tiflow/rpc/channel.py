@@ -13,14 +13,13 @@ import struct
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 from urllib.parse import unquote
 
-from grpc import RpcError, StatusCode
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachine
@@ -31,11 +30,9 @@ from h2.settings import SettingCodes
 from tiflow.base.systems import after_fork
 from tiflow.base.values import address_host, address_port
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
-from tiflow.rpc.status import UNSENT
+from tiflow.rpc.status import UNSENT, CallError, Metadata, StatusCode
 from tiflow.security.principal import MASTER_HOST
 from tiflow.security.tls import Tls
-
-Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
 
 CONNECT_S = 2.0  #: time limit for each step of a connection attempt
 PING_S, PONG_S = 5.0, 4.0  #: a call pings a silent server after the first time, and fails after the second
@@ -44,25 +41,8 @@ IDLE_MAX = 16  #: connections that a channel keeps for later calls
 IDLE_READS_MAX = 4  #: a connection is not reused if the server keeps sending between calls
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
 _PREFIX = struct.Struct(">BI")  #: of a gRPC message: whether it is compressed, and its size
-_CODES = {str(code.value[0]): code for code in StatusCode}
+_CODES = {str(code.value): code for code in StatusCode}
 _CONFIG = H2Configuration(validate_outbound_headers=False, validate_inbound_headers=False, header_encoding="latin-1")
-
-
-class CallError(RpcError):  # type: ignore[misc]
-    """The status of a failed call."""
-
-    def __init__(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
-        super().__init__(code, details)
-        self._code, self._details, self._metadata = code, details, metadata
-
-    def code(self) -> StatusCode:
-        return self._code
-
-    def details(self) -> str:
-        return self._details
-
-    def trailing_metadata(self) -> Metadata:
-        return self._metadata
 
 
 class _DrainingStates(H2ConnectionStateMachine):

@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import grpc
-
 from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.rpc.status import CallError, from_rpc_error, is_ours
 from tiflow.spec.blobs import Route
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.records import ExecutorInfo, TaskInfo
@@ -57,9 +55,9 @@ def decode_reply(method: str, data: bytes) -> Any:
     return getattr(pb, REPLIES[method]).FromString(data)
 
 
-def read_error(failure: grpc.RpcError) -> TiflowError:
+def read_error(failure: CallError) -> TiflowError:
     """Convert the error of a call. A status such as NOT_FOUND from a proxy says nothing about the data."""
-    if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
+    if failure.code().name == "UNIMPLEMENTED":
         return FailedPrecondition("the executor does not know this request; upgrade it, or check its advertise-addr")
     error = from_rpc_error(failure, write=False)
     return error if is_ours(failure) else Unavailable(str(error))

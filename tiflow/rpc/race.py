@@ -6,11 +6,9 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, TypeVar
 
-import grpc
-
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.status import from_rpc_error
+from tiflow.rpc.status import CallError, from_rpc_error
 from tiflow.rpc.to_masters import ATTEMPT_S_MAX, MasterChannel
 
 Reply = TypeVar("Reply")
@@ -46,7 +44,7 @@ def race(
             except queue.Empty:
                 if not waiting:
                     break
-            except grpc.RpcError as failure:
+            except CallError as failure:
                 if not replies and not isinstance(from_rpc_error(failure, write=False), Unavailable):
                     masters.preferred = address  # `call` raises this error, unless it finds a new token
                     break

@@ -11,11 +11,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-import grpc
-
 from tiflow.base.startup import Deferred
 from tiflow.base.systems import after_fork
 from tiflow.rpc.executor_calls import TICKET
+from tiflow.rpc.status import CallError
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import Route
 
@@ -47,7 +46,7 @@ class _Probe:
         """Whether this executor has answered. Waits at most until `within_s` after the start of the probe."""
         if self._uid is None:
             left_s = max(0.0, self.began_s + within_s - time.monotonic())
-            with suppress(grpc.RpcError, TimeoutError):
+            with suppress(CallError, TimeoutError):
                 self._uid = pb.IdentifyReply.FromString(self._reply.result(left_s)).uid
         return self._uid == uid
 

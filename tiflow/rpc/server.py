@@ -1,10 +1,6 @@
 """What a gRPC call shows about its caller, and the guard in front of the services of a server."""
 
-import getpass
 import inspect
-import os
-import socket
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing
 from functools import lru_cache
@@ -17,31 +13,14 @@ from msgspec.structs import replace
 from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, Throttled, TiflowError
 from tiflow.rpc import status
+from tiflow.rpc.metadata import printable
 from tiflow.security import guest
 from tiflow.security.local_key import MARK, LocalKey
 from tiflow.security.principal import Principal
 from tiflow.security.tls import Credentials, Tls
-from tiflow.spec.model import BY_CHARS_MAX
 
-# keys of the metadata; those without `-bin` only allow ASCII
-AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
-FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
-ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
-RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certificate; see `prove_renewal`
-PROJECT = "tiflow-project"  #: see `Caller.project`
-STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
-USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 UPLOADS_MAX = 32
 KNOWN_MAX = 4_096  #: certificates whose principal is cached
-
-
-def own_name() -> str:
-    """Return the name that a client sends: user@host."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # the user of a container may have no name; Windows has no `pwd`
-        user = "unknown" if sys.platform == "win32" else str(os.getuid())
-    return printable(f"{user}@{socket.gethostname()}")
 
 
 class Connections:
@@ -150,12 +129,3 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 def host_of(peer: str) -> str:
     """Return the host of a peer such as `ipv4:HOST:PORT` or `ipv6:%5BHOST%5D:PORT`."""
     return address_host(unquote(peer).partition(":")[2])
-
-
-def printable(text: bytes | str) -> str:
-    """Remove characters that could move the cursor of a terminal or reverse the direction of text."""
-    if isinstance(text, bytes):
-        text = text.decode(errors="replace")
-    if not text.isprintable():
-        text = "".join(char for char in text if char.isprintable())
-    return text.strip()[:BY_CHARS_MAX].rstrip()

@@ -2,11 +2,14 @@
 
 A status such as UNAVAILABLE may come from a server or from gRPC itself. Only a server knows that a write did not take
 effect. So tiflow's servers mark their errors in the trailing metadata.
+
+Clients do not import grpcio, which would add a fifth to the time that a command takes. The functions here accept its
+errors as well as `CallError`, so they compare the names of codes.
 """
 
-from typing import Any, NoReturn
-
-import grpc
+from collections.abc import Sequence
+from enum import Enum
+from typing import Any, NoReturn, TypeAlias
 
 from tiflow.errors import (
     CLASSES,
@@ -23,9 +26,38 @@ DETAILS_BYTES_MAX = 2_000  #: length of an error's text; gRPC drops replies with
 UNSENT = "failed to connect to all addresses"  #: begins the details of a call that has not left this process
 LEADER_KEY = "tiflow-leader"  #: key in the trailing metadata for the leader's address of NotLeader
 
+Metadata: TypeAlias = Sequence[tuple[str, Any]]
+#: the status codes of the gRPC protocol, in the order of their numbers
+StatusCode = Enum(
+    "StatusCode",
+    "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCEEDED NOT_FOUND ALREADY_EXISTS PERMISSION_DENIED "
+    "RESOURCE_EXHAUSTED FAILED_PRECONDITION ABORTED OUT_OF_RANGE UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS "
+    "UNAUTHENTICATED",
+    start=0,
+)
+
+
+class CallError(Exception):
+    """The status of a failed call of a client. It has the methods of `grpc.RpcError`, which servers get instead."""
+
+    def __init__(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
+        super().__init__(code, details)
+        self._code, self._details, self._metadata = code, details, metadata
+
+    def code(self) -> StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return self._details
+
+    def trailing_metadata(self) -> Metadata:
+        return self._metadata
+
 
 async def abort(context: Any, error: TiflowError) -> NoReturn:
     """End a call on a grpc.aio server with an error."""
+    import grpc
+
     details = " ".join(str(error)[: 10 * DETAILS_BYTES_MAX].split()) or type(error).__name__
     if len(data := details.encode(errors="replace")) > DETAILS_BYTES_MAX:
         details = f"{data[:DETAILS_BYTES_MAX].decode(errors='ignore')} …"
@@ -42,9 +74,9 @@ def trailing_metadata(error: TiflowError) -> tuple[tuple[str, str], ...]:
     return mark
 
 
-def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
+def from_rpc_error(error: CallError, *, write: bool) -> TiflowError:
     """Convert the error of a failed call. `write` tells whether the call may have changed something."""
-    code, details = error.code(), error.details() or ""
+    code, details = error.code().name, error.details() or ""
     metadata = dict(error.trailing_metadata() or ())
     kind = CLASSES.get(metadata.get(ERROR_KEY, ""))
     if kind is NotLeader:
@@ -54,20 +86,20 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
     if code in _PERHAPS:
         unsent = details.startswith(UNSENT)
         return OutcomeUnknown(reason(details)) if write and not unsent else Unavailable(reason(details))
-    if code is grpc.StatusCode.UNIMPLEMENTED:
+    if code == "UNIMPLEMENTED":
         return FailedPrecondition(
             "the server is not a tiflow master, but for example an executor; TIFLOW_MASTER_ADDRS must name the gRPC "
             "ports of the masters, 10240 by default"
         )
-    if code is grpc.StatusCode.UNAUTHENTICATED and "host" in details:
+    if code == "UNAUTHENTICATED" and "host" in details:
         return Unavailable(OTHER_HOST)  # another address may work
     for candidate in CLASSES.values():
-        if candidate.code == code.name:
+        if candidate.code == code:
             return candidate(details)
-    return Internal(f"the server failed: {code.name}: {details}")
+    return Internal(f"the server failed: {code}: {details}")
 
 
-def is_ours(error: grpc.RpcError) -> bool:
+def is_ours(error: CallError) -> bool:
     """Whether a tiflow server returned this error, so that the request had no effect."""
     return ERROR_KEY in dict(error.trailing_metadata() or ())
 
@@ -76,7 +108,7 @@ OTHER_HOST = (
     "the server's certificate is not valid for the host in its address; use a host that the certificate contains, or "
     "create one for this host (`tiflow cert issue --host`)"
 )
-_PERHAPS = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+_PERHAPS = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
 
 
 def reason(details: str) -> str:

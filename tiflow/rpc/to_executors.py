@@ -8,13 +8,12 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-import grpc
-
 from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, NoSpace, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import call_executor, decode_reply, holder_call, read_error
 from tiflow.rpc.routes import Router
+from tiflow.rpc.status import CallError
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import Route
 
@@ -143,7 +142,7 @@ class ExecutorChannels:
             call = self._router.channel(route).unary_unary(path)
             try:
                 reply = call(api.encode(request), timeout=PART_S_MAX, metadata=proof)
-            except grpc.RpcError as failure:
+            except CallError as failure:
                 error = _route_error(route, failure)
             else:
                 self._router.succeeded(route)
@@ -203,7 +202,7 @@ class ExecutorChannels:
                 self._router.succeeded(route)
                 data = api.decode_reply(api.ReadExecutor, reply) if route.is_master else reply
                 yield decode_reply(read.method, data)
-        except grpc.RpcError as failure:
+        except CallError as failure:
             if call.cancelled() or times_closed != self._masters.times_closed:
                 raise Canceled("the call was canceled") from None
             error = _route_error(route, failure)
@@ -253,7 +252,7 @@ class ExecutorChannels:
         return uids.get(address, "")
 
 
-def _route_error(route: Route, failure: grpc.RpcError) -> TiflowError:
+def _route_error(route: Route, failure: CallError) -> TiflowError:
     error = read_error(failure)
     if isinstance(error, Unauthenticated) and not route.is_master:
         return _TicketEnded(str(error))

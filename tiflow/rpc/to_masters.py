@@ -13,8 +13,6 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-import grpc
-
 from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
     FailedPrecondition,
@@ -31,8 +29,8 @@ from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
-from tiflow.rpc.server import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
+from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 
@@ -159,7 +157,7 @@ class MasterChannel:
                 call = self.channel(address).unary_unary(api.path(kind))
                 limit_s = attempts.attempt_s() if kind.repeatable else self.timeout_s
                 reply = call(data, timeout=limit_s, metadata=metadata)
-            except grpc.RpcError as error:
+            except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
                 if not kind.repeatable and isinstance(unknown := from_rpc_error(error, write=True), OutcomeUnknown):
@@ -175,9 +173,9 @@ class MasterChannel:
                 self._count_call()
                 return api.decode_reply(kind, reply)
 
-    def _has_new_token(self, error: grpc.RpcError, address: str, sent: object) -> bool:
+    def _has_new_token(self, error: CallError, address: str, sent: object) -> bool:
         """Whether a call was refused because the file of its token was written only in the meantime."""
-        return error.code() is grpc.StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
+        return error.code() is StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
 
     def _count_call(self) -> None:
         self._calls += 1
@@ -191,7 +189,7 @@ class MasterChannel:
     def _prefer_leader(self, channels: dict[str, Any]) -> None:
         """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
         for address, channel in channels.items():
-            with suppress(grpc.RpcError, TiflowError):
+            with suppress(CallError, TiflowError):
                 call = channel.unary_unary(api.path(api.RaftStatus))
                 reply = call(
                     api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
@@ -226,14 +224,14 @@ class MasterChannel:
                         break
                 else:
                     return
-            except grpc.RpcError as error:
+            except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
                 if received and limit_s is None:
                     breaks += 1
                 if received and breaks <= BREAKS_MAX:
                     attempts = _Attempts(self, self.timeout_s)
-                if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
+                if not (received and error.code() is StatusCode.DEADLINE_EXCEEDED):
                     attempts.failed(address, error)
             finally:
                 call.cancel()

@@ -5,7 +5,6 @@ host name MASTER_HOST, which clients check. Changed files are read again, so a r
 are invalid, for example during a copy, the last valid ones are used.
 """
 
-import asyncio
 import base64
 import hashlib
 import ipaddress
@@ -23,20 +22,23 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias
 
-import grpc
-import grpc.aio
 from msgspec import Struct
 
 from tiflow.base.files import memory_file
-from tiflow.base.grpc_channel import new_channel
+from tiflow.base.startup import Deferred
 from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security import guest
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER, MASTER_HOST, Principal
 
-if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
+if TYPE_CHECKING:
+    import asyncio
+
+    import grpc
     from cryptography import x509
+else:  # these are slow to import, as is structlog, and most clients need none of them
+    asyncio, grpc = Deferred("asyncio"), Deferred("grpc")
 
 
 FILE_BYTES_MAX = 1 << 20
@@ -265,12 +267,12 @@ class Tls(Struct, tag=True, dict=True):
                 f"is the address of this process; create one with {host} as a subject alternative name"
             )
 
-    def channel_credentials(self) -> grpc.ChannelCredentials:
+    def channel_credentials(self) -> "grpc.ChannelCredentials":
         """Return credentials for a connection, with the last valid files."""
         ca, chain, key = self._files()
         return grpc.ssl_channel_credentials(ca, key, chain)
 
-    def server_credentials(self) -> grpc.ServerCredentials:
+    def server_credentials(self) -> "grpc.ServerCredentials":
         """Return credentials for a port. Renewed files are used from the next handshake on."""
         used = self._files()
 
@@ -429,6 +431,8 @@ def open_aio_channel(address: str, credentials: Credentials, options: Options, *
 
 
 def _open(address: str, credentials: Credentials, options: Options, to_master: bool, *, aio: bool) -> Any:
+    from tiflow.base.grpc_channel import new_channel
+
     if credentials is not None:
         options = [*options, *credentials.channel_options(address, to_master=to_master)]
     if isinstance(credentials, Tls):
@@ -514,7 +518,7 @@ def _connect(address: str) -> socket.socket:
         raise OSError("is not a valid host name") from None
 
 
-def add_port(server: grpc.aio.Server, address: str, tls: Tls | None) -> int:
+def add_port(server: "grpc.aio.Server", address: str, tls: Tls | None) -> int:
     """Let a server listen on an address, and return the port; 0 if this fails."""
     try:
         if tls is None:

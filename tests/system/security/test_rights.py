@@ -20,7 +20,7 @@ from tests.support.principals import issue_without_role, named
 from tiflow.client import job as job_module
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
-from tiflow.rpc.server import FORWARDED, ON_BEHALF
+from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
 from tiflow.security import certificates
 from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS

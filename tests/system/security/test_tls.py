@@ -21,7 +21,7 @@ from tiflow.raft.network.handshake import PROTOCOL
 from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.raft.wire import raft_pb2_grpc
 from tiflow.rpc import api
-from tiflow.rpc.server import FORWARDED, ON_BEHALF, USER
+from tiflow.rpc.metadata import FORWARDED, ON_BEHALF, USER
 from tiflow.sched.state.commands import FORMAT
 from tiflow.security import certificates
 from tiflow.security.principal import Principal

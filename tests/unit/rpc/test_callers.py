@@ -6,7 +6,8 @@ import socket
 
 import pytest
 
-from tiflow.rpc.server import host_of, own_name, printable
+from tiflow.rpc.metadata import own_name, printable
+from tiflow.rpc.server import host_of
 
 
 @pytest.mark.parametrize(

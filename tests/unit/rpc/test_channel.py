@@ -18,7 +18,8 @@ from tests.support.cluster import SLOWDOWN
 from tests.support.masters import Methods
 from tiflow.rpc import api, options
 from tiflow.rpc import to_masters as channel
-from tiflow.rpc.channel import CallError, Channel
+from tiflow.rpc.channel import Channel
+from tiflow.rpc.status import CallError, StatusCode
 from tiflow.views.records import JobInfo, JobUpdate
 
 PING_S = 0.2
@@ -160,7 +161,7 @@ def test_the_error_page_of_a_proxy_means_that_the_master_is_unavailable():
     with scripted(headers({":status": "502"}), page) as server, pytest.raises(CallError, match="502") as raised:
         server.unary_unary("/a/b")(b"", timeout=60)
 
-    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert raised.value.code() is StatusCode.UNAVAILABLE
 
 
 def test_a_server_cannot_prolong_the_handshake_by_pings():

@@ -13,6 +13,7 @@ import pytest
 from tiflow.base.grpc_channel import new_channel
 from tiflow.rpc.channel import WINDOW_BYTES, Channel
 from tiflow.rpc.options import CHANNEL_OPTIONS, MESSAGE_BYTES_MAX
+from tiflow.rpc.status import CallError, StatusCode
 from tiflow.rpc.to_peers import Channels
 
 LARGE = Random(0).randbytes(WINDOW_BYTES + 1)
@@ -67,11 +68,15 @@ def outcome(channel: Any, method: str, request: bytes) -> list[object]:
     try:
         for reply in channel.unary_stream(f"/test/{method}")(request, timeout=60, metadata=metadata):
             seen.append(hash(reply))  # noqa: PERF401  the replies before an error count
-    except grpc.RpcError as error:
-        seen += [error.code(), dict(error.trailing_metadata()).get("reason")]
-        if error.code() is grpc.StatusCode.NOT_FOUND:
+    except (grpc.RpcError, CallError) as error:
+        seen += [error.code().name, dict(error.trailing_metadata()).get("reason")]
+        if error.code().name == "NOT_FOUND":
             seen.append(error.details())
     return seen
+
+
+def test_status_codes_equal_those_of_grpcio():
+    assert {code.name: code.value for code in StatusCode} == {code.name: code.value[0] for code in grpc.StatusCode}
 
 
 def test_replies_and_errors_equal_those_of_grpcio(address: str):
@@ -91,7 +96,7 @@ def test_a_canceled_call_never_disturbs_the_next_call_on_its_connection(address:
         call = channel.unary_stream("/test/hang" if number % 2 else "/test/repeat")(request, timeout=60)
         assert next(call) == request
         canceling = cancelers.submit(call.cancel)
-        with suppress(grpc.RpcError):
+        with suppress(CallError):
             assert set(call) <= {request}
         canceling.result()
         assert channel.unary_unary("/test/echo")(request * 2, timeout=60) == request * 2

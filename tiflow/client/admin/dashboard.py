@@ -6,7 +6,7 @@ from urllib.parse import quote, urlencode
 
 from tiflow.base.values import format_address, is_loopback, is_wildcard, parse_address
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.rpc.server import AUTHORIZATION
+from tiflow.rpc.metadata import AUTHORIZATION
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.names import qualified
 from tiflow.views.overview import Dashboard

@@ -5,12 +5,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from heapq import merge
 
-import grpc
-
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.race import race
-from tiflow.rpc.status import from_rpc_error
+from tiflow.rpc.status import CallError, from_rpc_error
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.events import ClusterEvent, EventBatch
 from tiflow.views.records import MasterInfo
@@ -103,7 +101,7 @@ class EventReader:
                 if batch.revision is not None:
                     yield events, batch
                     events = []
-        except grpc.RpcError as error:
+        except CallError as error:
             raise from_rpc_error(error, write=False) from None
         finally:
             call.cancel()

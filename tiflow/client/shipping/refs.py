@@ -1,21 +1,26 @@
 """Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
 
-import asyncio
 import weakref
 from collections.abc import Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec.structs import replace
 
 from tiflow.base import terminal
+from tiflow.base.startup import Deferred
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, future, packing, pickler
 from tiflow.python.packing import Package
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
+
+if TYPE_CHECKING:
+    import asyncio
+else:  # commands that submit a job do not need it
+    asyncio = Deferred("asyncio")
 
 T = TypeVar("T")
 
@@ -164,7 +169,7 @@ class Packed:
 class _Bridge(Future[Any]):
     """A future that ends with one of asyncio."""
 
-    def __init__(self, source: asyncio.Future[Any]) -> None:
+    def __init__(self, source: "asyncio.Future[Any]") -> None:
         super().__init__()
         self.loop = source.get_loop()
         if source.done():
@@ -172,7 +177,7 @@ class _Bridge(Future[Any]):
         else:
             self.loop.call_soon_threadsafe(source.add_done_callback, self._copy)
 
-    def _copy(self, source: asyncio.Future[Any]) -> None:
+    def _copy(self, source: "asyncio.Future[Any]") -> None:
         if source.cancelled():
             self.cancel()
         elif (error := source.exception()) is not None:

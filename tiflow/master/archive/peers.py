@@ -9,7 +9,7 @@ from msgspec import Struct, msgpack
 from tiflow.errors import Unavailable
 from tiflow.meta.archive_file import Page
 from tiflow.rpc import api
-from tiflow.rpc.server import FORWARDED
+from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.status import reason
 from tiflow.rpc.to_peers import Channels
 

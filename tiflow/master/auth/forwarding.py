@@ -1,7 +1,7 @@
 """How a master tells the leader on whose behalf it forwards a call."""
 
 from tiflow.rpc.api import encode
-from tiflow.rpc.server import FORWARDED, ON_BEHALF, PROJECT
+from tiflow.rpc.metadata import FORWARDED, ON_BEHALF, PROJECT
 from tiflow.rpc.to_peers import Metadata
 from tiflow.security.principal import Caller
 

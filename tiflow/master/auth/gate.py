@@ -12,18 +12,8 @@ from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unaut
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
 from tiflow.rpc.api import METHODS, IssueCertificate
-from tiflow.rpc.server import (
-    AUTHORIZATION,
-    FORWARDED,
-    ON_BEHALF,
-    PROJECT,
-    RENEWS,
-    STALE,
-    USER,
-    Connections,
-    host_of,
-    printable,
-)
+from tiflow.rpc.metadata import AUTHORIZATION, FORWARDED, ON_BEHALF, PROJECT, RENEWS, STALE, USER, printable
+from tiflow.rpc.server import Connections, host_of
 from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
 from tiflow.security.principal import EXECUTOR, MASTER, RENEWAL, STRANGER, UNVERIFIED, Caller, Principal
