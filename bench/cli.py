@@ -15,7 +15,7 @@ from tests.support.commands import new_cluster, prepared
 ROUNDS = 2
 #: the goal in seconds, whether the cluster has TLS, and whether the output goes to a terminal
 COLUMNS = {"piped": (0.25, False, False), "TLS": (0.25, True, False), "terminal": (0.4, True, True)}
-LIBRARIES = "import click, h2.connection, msgspec, ssl"
+LIBRARIES = "import click, grpc, msgspec"  #: shows the speed of the machine
 
 
 def cpu_s(cluster: Cluster, command: list[str], terminal: bool, stdin: str = "", code: int = 0) -> float:
@@ -42,7 +42,7 @@ def cpu_s(cluster: Cluster, command: list[str], terminal: bool, stdin: str = "",
 def measure(tls: bool, terminal: bool) -> dict[str, float]:
     with TemporaryDirectory() as directory, new_cluster(Path(directory), tls=tls) as cluster:
         alone_s = cpu_s(cluster, [sys.executable, "-c", LIBRARIES], terminal)
-        times = {"(python, click, h2, msgspec and ssl alone)": alone_s}
+        times = {"(python, click, grpc and msgspec alone)": alone_s}
         for line, args in prepared(cluster):
             if tls or not line.text.startswith(("token create e9", "cert")):
                 command = [sys.executable, "-m", "tiflow", *args]
