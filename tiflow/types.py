@@ -16,7 +16,6 @@ from tiflow.views.events import ClusterEvent
 from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
 from tiflow.views.records import (
     CheckpointInfo,
-    ClusterInfo,
     Deployment,
     ExecutorInfo,
     Explanation,
@@ -45,7 +44,6 @@ __all__ = [
     "AuditLine",
     "CheckpointInfo",
     "ClusterEvent",
-    "ClusterInfo",
     "ClusterOverview",
     "CurrentAttempt",
     "Dashboard",

@@ -20,7 +20,7 @@ from statistics import median
 import tiflow
 from bench.processes import cpu_s
 from bench.scale import history, lag
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 
 SIZES = ("1000x1", "10000x10", "100000x100", "1000000x10", "1000000x1000")
 SUBMITTERS, LISTERS, IDLE_S = 20, 20, 10
@@ -100,8 +100,8 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
         counts: list[int] = []
         busy = cpu_percent(pid, lambda: counts.extend(load(client, pages, options)))
         lags_ms = [lag_s * 1_000 for lag_s in lag.read(lags)]
-        eventually(lambda: client.admin.cluster_status().jobs.keys() <= {"succeeded", "failed"}, within_s=60)
-        assert sum(client.admin.cluster_status().jobs.values()) == jobs + counts[0], "jobs were lost or doubled"
+        eventually(lambda: leader_overview(client).jobs.keys() <= {"succeeded", "failed"}, within_s=60)
+        assert sum(leader_overview(client).jobs.values()) == jobs + counts[0], "jobs were lost or doubled"
         place_ms = p99([job.started_at_ms - job.submitted_at_ms for job in client.jobs(limit=min(counts[0], 1_000))])
         elections = max(master.term for master in cluster.status().values()) - term
         memory = max(peak_mb(cluster.pid(name)) for name in cluster.masters)

@@ -5,10 +5,9 @@ import os
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from tests.support.cluster import Cluster, eventually
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -118,7 +117,5 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
 
     assert eventually(lambda: schedules.get("deploy").note) == f"skipped: tenant:{run.id} has not ended"
     assert "waiting  " in cluster.cli("schedule", "list", check=True).stdout
-    with pytest.raises(InvalidArgument, match="must be tenant, as before"):
-        schedules.update("deploy", spec=replace(spec, project="other"))
     schedules.delete("deploy")
     run.cancel()

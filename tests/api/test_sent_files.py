@@ -225,7 +225,7 @@ def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project:
     client.schedules.create("sent", tiflow.load_job("job.toml"), cron="0 0 1 1 *")
     write({"run.sh": "echo 2"})
     assert next(client.schedules.trigger("sent").results()) == "1\n"
-    client.schedules.update("sent", spec=tiflow.load_job("job.toml"))
+    client.schedules.create("sent", tiflow.load_job("job.toml"), cron="0 0 1 1 *", replace=True)
     shutil.rmtree(project)
     assert next(client.schedules.trigger("sent").results()) == "2\n"
 

@@ -40,6 +40,7 @@ from tiflow.security import certificates
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import Principal
 from tiflow.security.tls import Tls, open_channel
+from tiflow.views.overview import Overview
 from tiflow.views.records import ExecutorInfo, MasterInfo
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -55,6 +56,11 @@ TOKEN = "TIFLOW_TEST_CLUSTER"  #: environment variable that identifies the proce
 
 T = TypeVar("T")
 Config = Mapping[str, Any]  #: content of a TOML file: keys, and tables of keys
+
+
+def leader_overview(client: tiflow.Client) -> Overview:
+    """Return the overview of the leader. Unlike `admin.overview`, this waits for a leader."""
+    return client._masters.call(api.GetOverview())
 
 
 def eventually(

@@ -1,7 +1,7 @@
 """Fetches large results, which are kept on the executors or in a shared store, and not in the log.
 
-If a result of a running job is lost, its task runs again or the job fails, depending on `on_lost_result`. An ended
-job never changes because it is read: the reader gets an error, unless it has asked for the task to run again.
+If a result of a running job is lost, its task runs again. An ended job never changes because it is read: the reader
+gets an error, unless it has asked for the task to run again.
 """
 
 from __future__ import annotations
@@ -174,6 +174,8 @@ class Fetcher:
         if not address:
             return "its executor is gone"
         request = pb.FetchRequest(job_uid=self._uid, group=kept.group, index=kept.index, attempt=kept.attempt)
+        if kept.error:
+            request.exception = kept.sha256
         try:
             return self._executors.fetch(address, kept.executor, request, kept.size_bytes, kept.sha256)
         except DamagedResult:

@@ -11,7 +11,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.errors import InvalidArgument, NotFound
+from tiflow.errors import NotFound
 from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
@@ -47,7 +47,7 @@ class Schedules:
         timezone: str = "UTC",
         overlap: str = "skip",
         missed: str = "skip",
-        paused: bool = False,
+        paused: bool | None = None,
         replace: bool = False,
         project: str = "",
         on_failure: FollowUp | None = None,
@@ -68,7 +68,7 @@ class Schedules:
                 previous run, which is canceled.
             missed: What to do about times more than a minute ago at which there was no leader: "skip" them, or
                 "run-once" to start a single run for all of them.
-            paused: Create the schedule in the paused state.
+            paused: Whether the schedule is paused. By default, a schedule that is replaced stays paused if it is.
             replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
             project: See `Client.start`.
             on_failure: See `Client.start`. It also reports a run that could not start.
@@ -100,41 +100,6 @@ class Schedules:
         upload = self._client._new_upload(request.spec.project, dry_run=dry_run)
         with shipping.shipped(request.spec, upload, name) as spec:
             return self._masters.call(structs.replace(request, spec=spec))
-
-    def update(
-        self,
-        name: str,
-        *,
-        spec: JobSpec | None = None,
-        cron: str | None = None,
-        timezone: str | None = None,
-        overlap: str | None = None,
-        missed: str | None = None,
-        on_failure: FollowUp | None = None,
-        on_success: FollowUp | None = None,
-        dry_run: bool = False,
-    ) -> ScheduleInfo:
-        """Change a schedule. The arguments are those of `create`; those that are None do not change.
-
-        The schedule keeps its runs and its project, and stays paused if it is. Concurrent updates of different
-        settings all take effect. `on_failure` and `on_success` belong to the job, so they need `spec`; if that
-        has none, the schedule keeps its own.
-
-        Raises:
-            InvalidArgument: An argument is invalid, or `spec` names another project.
-            NotFound: The schedule does not exist.
-        """
-        check_type("name", name, str)
-        token = ids.new_uid(self._client._rng)
-        request = api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, dry_run)
-        if spec is None and (on_failure is not None or on_success is not None):
-            raise InvalidArgument("spec: is missing; on_failure and on_success belong to the job, so pass it, too")
-        if spec is None:
-            return self._masters.call(request)
-        check_type("spec", spec, JobSpec)
-        spec = job_file.with_options(spec, {"on_failure": on_failure, "on_success": on_success})
-        with shipping.shipped(spec, self._client._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
-            return self._masters.call(structs.replace(request, job=spec))
 
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
         """Return a schedule with its next `times` runs, at most 100. Raises NotFound."""

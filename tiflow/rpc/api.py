@@ -44,10 +44,8 @@ from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import ClusterOverview, Overview
 from tiflow.views.records import (
     Checkpoint,
-    ClusterInfo,
     EventPage,
     ExecutorInfo,
-    Explanation,
     JobChange,
     JobInfo,
     JobPage,
@@ -361,14 +359,6 @@ class RerunLost(Request[bool], frozen=True):
     is_retry: bool = False  #: whether the user has asked for it; only then does an ended job run again
 
 
-class ExplainJob(Request[tuple[Explanation, ...]], frozen=True):
-    """Explain why tasks of a job wait: which executors each filter of the placement removes."""
-
-    right = Right(VIEWER, job="id")
-    reads = True
-    id: Text
-
-
 class JobEvents(Request[EventPage], frozen=True):
     """Return the events of a job after a given one."""
 
@@ -514,23 +504,9 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     overlap: Text
     missed: Text
     token: Text
-    paused: bool = False
+    paused: bool | None = None  #: None: a schedule that is replaced stays paused if it is
     replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
     dry_run: bool = False  #: only return the schedule as it would be, with its next times
-
-
-class UpdateSchedule(Request[ScheduleInfo], frozen=True):
-    """Change a schedule, which keeps its runs. Fields that are None do not change. See `CreateSchedule`."""
-
-    right = Right(SUBMITTER, schedule="name")  # its project cannot change
-    name: Text
-    token: Text
-    job: JobSpec | None = None  #: with the default project, it gets that of the schedule
-    cron: Text | None = None
-    timezone: Text | None = None
-    overlap: Text | None = None
-    missed: Text | None = None
-    dry_run: bool = False
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):
@@ -665,7 +641,7 @@ class FinalizeUpgrade(Request[int], frozen=True):
 
 
 class HoldCluster(Request[None], frozen=True):
-    """Begin or extend a hold. ClusterStatus shows which executors have not confirmed it yet."""
+    """Begin or extend a hold. GetOverview shows which executors have not confirmed it yet."""
 
     right = Right(OPERATOR)
     duration_ms: Annotated[Millis, Meta(ge=HOLD_MS_MIN, le=HOLD_MS_MAX)]
@@ -677,11 +653,6 @@ class RaftSnapshot(Request[int], frozen=True):
 
     right = Right(ADMIN)
     anywhere = True
-
-
-class ClusterStatus(Request[ClusterInfo], frozen=True):
-    right = Right(VIEWER)
-    reads = True
 
 
 class GetOverview(Request[Overview], frozen=True):

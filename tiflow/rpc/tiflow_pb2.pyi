@@ -532,18 +532,20 @@ class Refused(_message.Message):
     def __init__(self, code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("job_uid", "group", "index", "attempt", "file")
+    __slots__ = ("job_uid", "group", "index", "attempt", "file", "exception")
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FILE_FIELD_NUMBER: _ClassVar[int]
+    EXCEPTION_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
     group: str
     index: int
     attempt: int
     file: str
-    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., file: _Optional[str] = ...) -> None: ...
+    exception: str
+    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., file: _Optional[str] = ..., exception: _Optional[str] = ...) -> None: ...
 
 class AttemptsRequest(_message.Message):
     __slots__ = ("cluster_id", "job_uid", "executor", "tasks", "from_ms", "to_ms", "limit")

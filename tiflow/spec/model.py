@@ -38,7 +38,6 @@ TOKEN_CHARS_MAX = 128  #: length of submission tokens, executor uids and boot id
 
 AFTER_PER_JOB_MAX = 1_000  #: entries in all `GroupSpec.after` of a job together
 RETRY_ON_MAX = 100  #: exit codes or exception types in `RetryPolicy.retry_on`
-RETRIES_MAX = 1_000_000_000  #: value of `JobSpec.retries_max`
 DEFAULT_PROJECT = "default"
 CRON_CHARS_MAX = 256
 POOL_GROUPS_MAX = 1_000  #: groups of an open job, apart from those that were dropped after their results were read
@@ -410,8 +409,6 @@ class JobSpec(Record, frozen=True):
     groups: Annotated[tuple[GroupSpec, ...], Length(0, GROUPS_PER_JOB_MAX)]  #: groups of tasks
     priority: Annotated[int, Between(0, 100)] = 50  #: 0 to 100; jobs with a higher priority run first
     labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}  #: free text for finding the job
-    #: retries of all tasks together; None means unlimited
-    retries_max: Annotated[int | None, Between(0, RETRIES_MAX)] = None
     #: the job fails as soon as this many tasks have failed after their last retry; with 0, all tasks run
     max_failures: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
     #: time limit from the submission to the end of the job; 0 means unlimited
@@ -424,8 +421,6 @@ class JobSpec(Record, frozen=True):
     open: bool = False  #: whether groups can be added while the job runs, as in pools and framework jobs
     #: time without a request from the client after which the job fails; 0 if the job does not depend on a client
     client_ttl_ms: Annotated[Millis, Between(0, CLIENT_TTL_MS_MAX)] = 0
-    #: "rerun" runs a task again if its result is lost with its executor; "fail" lets the job fail
-    on_lost_result: Annotated[str, OneOf(("rerun", "fail"))] = "rerun"
     #: job that starts in the same project when this one has failed, or when its schedule cannot start it
     on_failure: "JobSpec | None" = None
     on_success: "JobSpec | None" = None  #: job that starts when this one has finished

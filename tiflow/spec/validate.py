@@ -69,7 +69,7 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
     if spec.project not in (DEFAULT_PROJECT, project):
         raise InvalidField("project", "must be that of the job that it follows; remove it", spec.project)
     if spec.client_ttl_ms or spec.is_pool:
-        raise InvalidField("open", "a pool cannot follow a job, because it needs a client")
+        raise InvalidField("open", "submitted calls cannot follow a job, because they need a client")
     for group in spec.groups:
         if group.items_from:
             reason = 'cannot be read when a job has ended; use the command ["tiflow", "job", "run", "FILE"] instead'
@@ -284,7 +284,9 @@ def check_files(group: GroupSpec, at: str = "") -> None:
         raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
     for pattern in files.inputs if group.is_attached or isinstance(work, Framework) else ():
         if placeholders.has_any(pattern):
-            raise InvalidField(f"{at}inputs", "pools and long-running jobs have no items; name the files", pattern)
+            raise InvalidField(
+                f"{at}inputs", "submitted calls and long-running jobs have no items; name the files", pattern
+            )
 
 
 def _check_retry_on(group: GroupSpec, key: str) -> None:
@@ -315,15 +317,11 @@ def _check_framework(spec: JobSpec) -> None:
     if len(spec.groups) > 1 or master.name != MASTER_GROUP or master.count != 1 or master.work.kind:
         raise InvalidField(
             "groups",
-            f"a framework job must have a single group, {MASTER_GROUP}, with one task: the job master, which starts "
-            "the workers",
-        )
-    if spec.on_lost_result != "rerun":
-        raise InvalidField(
-            "on_lost_result", "has no effect in framework jobs, whose results are not computed again; remove it"
+            f"a long-running job must have a single group, {MASTER_GROUP}, with one task: the job master, which "
+            "starts the workers",
         )
     if not spec.open or spec.client_ttl_ms:
-        raise InvalidField("open", "must be true for a framework job, and client_ttl_ms must be 0")
+        raise InvalidField("open", "must be true for a long-running job, and client_ttl_ms must be 0")
 
 
 def _check_durable(spec: JobSpec) -> None:

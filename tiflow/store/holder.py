@@ -41,7 +41,7 @@ def machine() -> str:
     return "unknown"
 
 
-def _no_result(result: ResultFile) -> BinaryIO:
+def _no_result(result: ResultFile, sha256: str) -> BinaryIO:
     raise FileNotFoundError
 
 
@@ -53,7 +53,7 @@ class Holder:
         report: Sends a report to the leader.
         relays: Returns the addresses of the masters, which read from holders that this one cannot reach.
         in_use: Returns the blobs that tasks need here.
-        open_result: Opens the result of a task. Raises OSError.
+        open_result: Opens the result of a task, or its exception with this digest. Raises OSError.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Holder:
         report: Report,
         relays: Callable[[], Sequence[str]] = tuple,
         in_use: Callable[[], Collection[Key]] = tuple,
-        open_result: Callable[[ResultFile], BinaryIO] = _no_result,
+        open_result: Callable[[ResultFile, str], BinaryIO] = _no_result,
     ) -> None:
         self.id, self.store = id, store
         self._channels, self._send, self._relays = channels, report, relays
@@ -160,7 +160,7 @@ class Holder:
     async def _adopt(self, key: Key, result: ResultFile) -> None:
         """Copy the file, and do not link it: its task may still have it open."""
         try:
-            with self._open_result(result) as file:
+            with self._open_result(result, key.blob.sha256) as file:
                 while key not in self.store.blobs:
                     offset = self.store.offset(key)
                     if not (data := await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)):

@@ -60,6 +60,9 @@ class Overview(Struct, frozen=True):
     tasks_waiting: int
     metadata: MetadataInfo
     warning: str  #: why problems may be missing; "" if none are
+    cluster_id: str = ""  #: unique id of the cluster
+    archived: int = 0  #: number of jobs in the archive, of all projects
+    pruned: int = 0  #: how often a job was moved to the archive
     revision: int | None = None  #: of the state
     changed_at_ms: Millis | None = None  #: time of the last change of the state
     format: int | None = None  #: of the log

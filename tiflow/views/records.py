@@ -97,8 +97,8 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: paused, dependency, quota (of slots), room, backoff, secret, step (of a workflow) or job-master, if `held`
-    #: is set; otherwise executors if none can run a task now, or placement if the tasks are about to be placed
+    #: paused, dependency, quota (of slots), concurrency, room, backoff, secret, step (of a workflow) or job-master,
+    #: if `held` is set; otherwise executors if none can run a task now, or placement if tasks are about to be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
@@ -508,22 +508,6 @@ class HoldInfo(Struct, frozen=True):
     left_s: float = 0.0  #: time for which executors keep their tasks if the masters stop now
     new_masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
     unconfirmed: tuple[str, ...] = ()  #: names of executors that have not confirmed it, and may stop their tasks
-
-
-class ClusterInfo(Struct, frozen=True):
-    """An overview of the cluster. Without a leader, only `masters` is known, and the numbers are None."""
-
-    cluster_id: str = ""  #: unique id of the cluster
-    revision: int | None = None  #: revision of the replicated state
-    format: int | None = None  #: format version of the log, which all masters support
-    masters: tuple[MasterInfo, ...] = ()  #: all masters
-    executors: dict[str, int] | None = None  #: number of executors in each state
-    jobs: dict[str, int] | None = None  #: number of jobs in each state, with archived ones
-    hold: HoldInfo | None = None  #: the current hold
-    pruned: int | None = None  #: how often a job was moved to the archive
-    archived: int | None = None  #: how many of `jobs` are in the archive
-    metadata: MetadataInfo = MetadataInfo()  #: state of the metadata database
-    upgrade: UpgradeInfo | None = None  #: the upgrade that is not finalized yet, if any
 
 
 class CheckpointInfo(Struct, frozen=True):

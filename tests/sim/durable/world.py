@@ -134,7 +134,7 @@ class World:
 
     def apply(self, command: c.AnyCommand) -> Reply:
         entry = c.encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
-        ended = list(self.state.finished)
+        ended = [uid for _, uid in self.state.finished]
         (reply,) = self.machine.apply(entry)
         self.replica.apply(entry)
         self.trace("apply", command, reply.error or "")
@@ -142,7 +142,7 @@ class World:
             raise Violation(str(reply.error))
         check(self.state)
         for uid in ended if isinstance(command, c.RetryTasks | c.RecordSteps) else ():
-            if uid not in self.state.finished:
+            if all(uid != ended for _, ended in self.state.finished):
                 self.model.check_retry(self.state, uid)
         self.model.check_state(self.state)
         self.model.raise_violation()

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -73,20 +72,6 @@ def test_a_deployment_replaces_the_settings_and_keeps_the_runs_and_the_pause(clu
 
     done = cluster.cli("schedule", "delete", "missing", "research:s")
     assert (done.returncode, done.stdout) == (3, "deleted schedule research:s\n")
-
-
-def test_concurrent_changes_of_a_schedule_all_take_effect(cluster: Cluster):
-    schedules = cluster.client().schedules
-    schedules.create("c", tiflow.load_job(str(cluster.directory / "job.toml")), "@yearly")
-    changes = {"cron": "0 0 1 * *", "timezone": "Asia/Tokyo", "overlap": "allow", "missed": "run-once"}
-
-    with ThreadPoolExecutor(6) as threads:
-        calls = [threads.submit(schedules.pause, "c")]
-        calls += [threads.submit(schedules.update, "c", **{key: value}) for key, value in changes.items()]
-        assert all(call.result() for call in calls)
-
-    info = schedules.get("c")
-    assert ({key: getattr(info, key) for key in changes}, info.paused) == (changes, True)
 
 
 def test_a_join_token_ends_with_the_certificates_of_its_executor(cluster: Cluster):

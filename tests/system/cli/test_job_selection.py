@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tiflow.cli.main import main
 
 #: each search takes several requests, and the label `archive=down` finds the archive unavailable
@@ -42,7 +42,7 @@ def cluster() -> Iterator[Cluster]:
         submit(client, "old-label", labels={"project": "red", "team": "a"}).cancel()
         client.start({"type": "fake", "config": {}}, id=RUN).cancel()
         submit(client, "new-label", labels={"team": "a"})
-        eventually(lambda: client.admin.cluster_status().archived == 3, 30)
+        eventually(lambda: leader_overview(client).archived == 3, 30)
         yield cluster
 
 

@@ -14,7 +14,7 @@ import pytest
 import tiflow
 from tests.support import stores
 from tests.support.calls import start, start_map
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tiflow.spec.items import items_encode
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import Command, GroupSpec, JobSpec
@@ -128,7 +128,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client = cluster.client()
     first, second = (start_map(client, len, [DATA]) for _ in range(2))
-    eventually(lambda: client.admin.cluster_status().archived == 2)
+    eventually(lambda: leader_overview(client).archived == 2)
     client.job(second.id).delete()
     cluster.restart("m1")
     passing = client.put(bytes(MIB))

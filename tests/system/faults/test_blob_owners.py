@@ -7,7 +7,7 @@ from collections.abc import Callable
 import tiflow
 from tests.support import stores
 from tests.support.calls import start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.system.faults.test_blob_faults import CONFIG, DATA, FULL_DISK, LONG_S, MIB, is_right, lose, submit
 
 NewCluster = Callable[..., Cluster]
@@ -99,7 +99,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
         order.options(id="order", keep="30d").start()
     assert client.job("order").wait(timeout=LONG_S).state == "failed"
     other = start_map(client, len, [DATA]).id
-    eventually(lambda: client.admin.cluster_status().archived == 2, LONG_S)
+    eventually(lambda: leader_overview(client).archived == 2, LONG_S)
     client = reboot(cluster, gate.touch)
 
     cluster.kill_host("e1")  # it misses the deletion
@@ -110,7 +110,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
 
     client.job("order").retry()
     assert client.job("order").wait(timeout=LONG_S).state == "succeeded"
-    eventually(lambda: client.admin.cluster_status().archived == 1, LONG_S)
+    eventually(lambda: leader_overview(client).archived == 1, LONG_S)
     ten_days_later = "from tiflow.master.replica.proposer import Proposer as P; now = P.wall_ms\n"
     cluster.patch("m1", ten_days_later + "P.wall_ms = lambda self: now(self) + 864_000_000")
     client = reboot(cluster, tuple)

@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.support.calls import start_map
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.mysql import Server
 from tiflow.client.client import Client
 from tiflow.errors import TiflowError
@@ -74,7 +74,7 @@ class Load:
 
 
 def metadata(client: Client) -> Any:
-    return client.admin.cluster_status().metadata
+    return leader_overview(client).metadata
 
 
 def check_database(cluster: Cluster, url: str, ids: list[str]) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map, steps_of
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.volumes import MIB, PowerCut, small_disks
 from tests.support.work import single
 from tiflow.errors import NotFound
@@ -88,7 +88,7 @@ def test_results_survive_a_power_cut_and_then_their_executor(
     assert waiting.result(timeout=LONG_S) == "x" * sum(STEP_SIZES)
 
     cluster.kill_host("e1")  # for good
-    eventually(lambda: client.admin.cluster_status().archived == 6, within_s=LONG_S)
+    eventually(lambda: leader_overview(client).archived == 6, within_s=LONG_S)
     cluster.restart("m1")
     cluster.wait_leader()
     check()

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 import tiflow
-from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.fake_job import FakeJob
 from tests.support.mysql import Server
 
@@ -69,7 +69,7 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
         job.handle = client.job("new")
         job.assert_exact()
         job.handle.cancel()
-        eventually(lambda: client.admin.cluster_status().archived == 1, within_s=30)
+        eventually(lambda: leader_overview(client).archived == 1, within_s=30)
         assert {member.state for member in client.job("new").info().members} == {"canceled"}
         assert client.job("new").retry().uid == job.handle.uid
         eventually(lambda: job.attempts()["master"] == 2)

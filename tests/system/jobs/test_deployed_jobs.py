@@ -184,7 +184,7 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
     schedule = client.deploy(tick).schedule
     assert (schedule.paused, schedule.cron, schedule.overlap) == (True, "", "skip")
     assert client.schedules.resume("tick").next_at_ms is None
-    assert client.schedules.update("tick", cron="@daily").next_at_ms
+    assert client.deploy(tick.options(cron="@daily")).schedule.next_at_ms
     assert client.function("tick").start(large := "x" * 200_000).result() == large
     edge = "x" * (INLINE_BYTES_MAX - 25)  # its pickle fits into a spec, but not together with the keys of the item
     assert submit(client, tick.options(), (edge,), {}).result() == edge
@@ -225,8 +225,6 @@ def test_schedules_of_job_files_are_left_alone(cluster: Cluster):
         client.deploy(tiflow.workflow(backup))
     with pytest.raises(tiflow.errors.FailedPrecondition, match="schedule trigger"):
         client.function("backup").start()
-    with pytest.raises(tiflow.errors.InvalidArgument, match="cron"):
-        client.schedules.update("backup", cron="")
 
 
 def test_arguments_are_json_or_strings(cluster: Cluster):

@@ -7,7 +7,7 @@ from pathlib import Path
 from signal import SIGTERM
 
 from tests.support.calls import start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.fake_job import FakeJob
 from tests.support.work import marks
 from tests.system.operation.test_runbooks import move
@@ -67,11 +67,11 @@ def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
     move(old, new, ["m1"])
     started_s = time.monotonic()
     new_cluster(prepared=new).add_executor("e2")
-    assert "e1" in new.client().admin.cluster_status().hold.unconfirmed
+    assert "e1" in leader_overview(new.client()).hold.unconfirmed
 
     moved_s = eventually(lambda: [one["at"] for one in marks.read(file) if one["attempt"] > 1], 30, 0.3)[0]
     assert began_s + TTL_S < max(one["at"] for one in marks.read(file) if one["attempt"] == 1) < moved_s
     assert moved_s > started_s + hold_s - (killed_s - began_s), "time without a leader is not counted"
-    assert new.client().admin.cluster_status().hold is None
+    assert leader_overview(new.client()).hold is None
     assert old.wait_exit("e1") == 5, "the other cluster refuses it"
     new.kill_host("e2")

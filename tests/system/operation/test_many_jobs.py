@@ -109,9 +109,9 @@ def read(ask: Ask) -> None:
     assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
     assert ids(filter=JobFilter(state=("failed",))) == ["failed"]
     assert ids(filter=JobFilter(q="rare")) == []
-    assert ask(api.ClusterStatus()).jobs["waiting"] == COPIES + 2
+    assert ask(api.GetOverview()).jobs["waiting"] == COPIES + 2
     for id in ("large", f"waiting-{COPIES - 1}"):
-        for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory, api.GetGrid):
+        for kind in (api.GetJob, api.JobEvents, api.GetJobStory, api.GetGrid):
             ask(kind(id))
         ask(api.ListTasks(id, limit=1_000))
         ask(api.ListTasks(id, states=("failed",)))
@@ -176,7 +176,6 @@ def use_schedule(ask: Ask) -> None:
     ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
     run = ask(api.TriggerSchedule("s", *token())).id
     ask(api.ListSchedules())
-    ask(api.UpdateSchedule("s", token()[0], overlap="allow"))
     for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
         ask(kind("s"))
     ask(api.CancelJob(run))

@@ -17,7 +17,7 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     for id in ("active", "archived"):
         http("POST", "jobs", WAITS | {"id": id})
     http("POST", "jobs/archived/cancel")
-    eventually(lambda: http("GET", "cluster")["archived"])
+    eventually(lambda: http("GET", "overview")["archived"])
     eventually(lambda: "no executor" in str(http("GET", "jobs?consistency=available")["jobs"][1]["waiting"]))
     healthy = statuses()
     assert set(healthy.values()) == {200, 400, 404, 501}
@@ -33,6 +33,6 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     eventually(lambda: "consistency=stale" in http.send("GET", "jobs")[1]["message"])
     assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]
     assert http("GET", "jobs/active?consistency=stale")["waiting"] is None
-    for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "cluster"):
+    for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "overview"):
         http("GET", f"{path}?consistency=stale")
         http("GET", f"{path}?consistency=available")

@@ -14,7 +14,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tests.system.security.test_rights import ALLOWED, PATHS, Callers, is_refused
 from tiflow.errors import PermissionDenied
@@ -26,6 +26,7 @@ from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
 from tiflow.security.tls import Tls, open_channel
 from tiflow.spec.job_file import parse_job
+from tiflow.spec.model import decode_exception
 
 METHODS = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name
 READING = {"Identify", "FetchResult", "FetchStored", "ListFiles", "Logs", "Output"}
@@ -80,6 +81,34 @@ def test_the_port_of_an_executor_serves_masters_and_tickets(callers: Callers):
     assert codes == [{"ReadExecutor": "PERMISSION_DENIED"}, {"ReadExecutor": "OK"}]
 
 
+def test_a_viewer_cannot_fetch_a_large_exception(callers: Callers):
+    def fail() -> None:
+        error = ValueError("refused")
+        error.request = "password" * 2_000  # type: ignore[attr-defined]
+        raise error
+
+    admin, executor = callers.admin, callers.admin.admin.executors()[0]
+    job = start(admin, fail)
+    with pytest.raises(ValueError, match="refused"):
+        job.result()
+    (row,) = (row for update in admin._masters.stream(lambda: api.WatchJob(job.id)) for row in update.rows)
+    kept, viewer = decode_exception(row.exception), callers.client(callers.token("viewer"))
+
+    def fetch(client: tiflow.Client, digest: str) -> bytes:
+        request = pb.FetchRequest(job_uid=job.uid, group=row.group, attempt=1, exception=digest)
+        return b"".join(client._executors.read(executor.address, request))
+
+    assert b"password" in fetch(admin, kept.sha256)
+    assert b"password" in admin._masters.call(api.ReadResult(job.id, job.uid, row.row))
+    with pytest.raises(tiflow.NotFound):
+        fetch(viewer, "")
+    with pytest.raises(PermissionDenied):
+        viewer._masters.call(api.ReadResult(job.id, job.uid, row.row))
+    with pytest.raises(tiflow.RemoteError, match="refused"):
+        viewer.job(job.id).result()
+    assert [one.reason for one in viewer.admin.overview().problems if one.name == job.id] == ["ValueError: refused"]
+
+
 def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers: Callers, tmp_path: Path):
     script = f"echo one; until test -e {tmp_path}/go; do sleep 0.05; done; echo two"
     job, token = callers.admin.command(["sh", "-c", script]), callers.token("viewer")
@@ -102,7 +131,7 @@ def test_an_executor_cannot_be_another_one(callers: Callers):
         "boot_id": "b",
         "address": victim.address,
         "slots": 1,
-        "cluster_id": admin.admin.cluster_status().cluster_id,
+        "cluster_id": leader_overview(admin).cluster_id,
     }
     hellos = [
         pb.Hello(uid=uid, name=name, incarnation=incarnation, gone=gone, **own)

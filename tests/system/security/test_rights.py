@@ -15,7 +15,7 @@ from msgspec.structs import fields, replace
 
 import tiflow
 from tests.support.calls import spec_of, steps_of
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tiflow.client import job as job_module
 from tiflow.raft.wire import raft_pb2
@@ -164,11 +164,11 @@ def test_each_kind_and_role_can_call_only_its_methods(callers: Callers, who: str
 @pytest.mark.parametrize("archived", [False, True])
 def test_no_method_reaches_an_object_of_another_project(callers: Callers, archived: bool):
     admin = callers.admin
-    before = admin.admin.cluster_status().archived
+    before = leader_overview(admin).archived
     job = admin.command(["true"] if archived else ["sleep", "600"], project="red")
     own = admin.command(["true"], project="blue", selectors=["never"])
     admin._masters.call(schedule("theirs", "red"))
-    eventually(lambda: not archived or (job.info().ended_at_ms and admin.admin.cluster_status().archived > before))
+    eventually(lambda: not archived or (job.info().ended_at_ms and leader_overview(admin).archived > before))
     spec = JobSpec(job.id, (GROUP,), project="red")
     objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.CheckpointOwner(job.id)}
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
@@ -195,7 +195,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
 
 def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Callers):
     admin, submitter = callers.admin, callers.client(callers.token("submitter", "green"))
-    viewer, before = callers.client(callers.token("viewer", "green")), admin.admin.cluster_status().archived
+    viewer, before = callers.client(callers.token("viewer", "green")), leader_overview(admin).archived
     theirs: dict[str, Any] = {"project": "red", "labels": {"project": "green"}, "retries": 0}
     first = submitter.command(["true"], items=["hunter2"], env={"PASSWORD": "hunter2"})
     for number in range(5):
@@ -206,7 +206,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     long = submitter.start({"type": "fake", "config": {"key-prefix": "hunter2"}}, selectors=["never"])
     running = admin.command(["sleep", "600"], id="hidden-running", **theirs)
     admin._masters.call(schedule("hidden", "red"))
-    eventually(lambda: admin.admin.cluster_status().archived >= before + 6 and running.info().running)
+    eventually(lambda: leader_overview(admin).archived >= before + 6 and running.info().running)
 
     seen, page = [], None
     while page is None or page.next:
@@ -256,7 +256,7 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
     greedy.command(["true"], id="archived", selectors=["never"]).cancel()
 
     def all_ended_jobs_are_archived() -> bool:
-        status = callers.admin.admin.cluster_status()
+        status = leader_overview(callers.admin)
         return status.archived == sum(status.jobs.get(state, 0) for state in ("succeeded", "failed", "canceled"))
 
     eventually(all_ended_jobs_are_archived)

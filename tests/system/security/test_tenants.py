@@ -14,7 +14,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import steps_of
-from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.rest import WAITS, Http
 from tiflow.rpc import api
 from tiflow.spec.model import Command, GroupSpec, JobSpec
@@ -56,7 +56,7 @@ def tenant(cluster: Cluster, admin: tiflow.Client) -> Tenant:
 def archived(admin: tiflow.Client, *jobs: tiflow.Job[Any]) -> None:
     for job in jobs:
         job.wait(timeout=LONG_S)
-    eventually(lambda: admin.admin.cluster_status().archived == sum(job.ended for job in admin.jobs(limit=1_000)), 30)
+    eventually(lambda: leader_overview(admin).archived == sum(job.ended for job in admin.jobs(limit=1_000)), 30)
 
 
 def test_each_project_has_its_own_job_with_an_id(admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant):
@@ -218,7 +218,7 @@ def test_a_deleted_project_leaves_no_expired_job_in_the_metadata_database(tmp_pa
         for name in ("a", "a.b", "b"):
             admin.projects.set(name)
             admin.command(["true"], id="old", project=name).cancel()
-        eventually(lambda: (status := admin.admin.cluster_status()).pruned == 3 and not status.archived, within_s=30)
+        eventually(lambda: (status := leader_overview(admin)).pruned == 3 and not status.archived, within_s=30)
 
         admin.projects.delete("a")
         admin.projects.set("a")

@@ -14,7 +14,7 @@ from cryptography import x509
 
 import tiflow
 from tests.support.calls import start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import named
 from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.raft.network.handshake import PROTOCOL
@@ -97,7 +97,7 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     """This holds also if a follower forwards the call, or if a client claims another name."""
     leader = secure.wait_leader()
     follower = next(name for name in secure.masters if name != leader)
-    assert secure.client().admin.cluster_status().format == FORMAT, "a new cluster has the newest format at once"
+    assert leader_overview(secure.client()).format == FORMAT, "a new cluster has the newest format at once"
     ada, guest = (certificates.issue(secure.certificates, named(name), [], days=1) for name in ("ada", "guest"))
     forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
 

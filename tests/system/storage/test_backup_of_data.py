@@ -12,7 +12,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.security.certificates import Authority, create_authority
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec
 
@@ -201,20 +201,17 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     client = cluster.client()
     first = GroupSpec("first", Command(("touch", "out")), outputs=("out",))
     second = GroupSpec("second", Command(("true",)), after=(After("first"),), resources={"none": 1})
-    for policy in ("rerun", "fail"):
-        client.start(JobSpec(policy, (first, second), on_lost_result=policy))
-    eventually(
-        lambda: client.job("rerun").info().groups[0].succeeded and client.job("fail").info().groups[0].succeeded
-    )
+    job = client.start(JobSpec("rerun", (first, second)))
+    eventually(lambda: job.info().groups[0].succeeded)
     start_map(client, "builtins:len", [os.urandom(200_000)], id="lost", selectors=["nowhere"])
     for path in (*blob_files(cluster, "m1"), *blob_files(cluster, "e1")):
         path.unlink()
 
-    eventually(lambda: "lacks data" in client.admin.cluster_status().metadata.backup_error)
+    eventually(lambda: "lacks data" in leader_overview(client).metadata.backup_error)
     seen = set(directory.glob("*.incomplete.backup"))
     eventually(lambda: seen.isdisjoint(directory.iterdir()))
     cluster.kill("m1")
     assert len([path for path in directory.glob("*.backup") if "incomplete" not in path.name]) == 1
     code, report = run(cluster, "cluster", "backup", "--verify", directory)
-    assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun", "job fail"})
-    assert named(restore(cluster, "m1", directory)[1]) == {"job lost", "job fail"}
+    assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun"})
+    assert named(restore(cluster, "m1", directory)[1]) == {"job lost"}

@@ -53,9 +53,7 @@ def test_data_attracts_tasks_is_counted_and_is_reported_when_its_holders_are_dow
     cluster.restart("m1")
     cluster.wait_leader()
     client = cluster.client()
-    line = (
-        "data of project default is lost: 2 MiB in 1 blob on no executor or master that is running; needed by waits"
-    )
+    line = "data of project default is lost: 2 MiB of data on no executor or master that is running; needed by waits"
     eventually(lambda: line in [alert.text for alert in client.admin.overview().alerts])
     eventually(lambda: samples(cluster.get("m1")).get('data_blobs_at_risk{state="lost"}') == 1)
     assert {one.data_bytes for one in client.admin.executors()} == {None}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.calls import start_map
-from tests.support.cluster import Cluster, channel_of, eventually
+from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
 from tests.support.mysql import Server
 from tests.system.faults.test_database_outage import metadata
 from tiflow.client import job as job_module
@@ -76,7 +76,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     client.start(
         JobSpec("secretive", (GroupSpec("g", Command(("true",)), secrets={"DB": "default/db"}, resources={"x": 1}),))
     )
-    lost_id = client.admin.cluster_status().cluster_id
+    lost_id = leader_overview(client).cluster_id
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
     lose_all_disks(cluster)
@@ -86,8 +86,8 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     own_server.start()
 
     eventually(lambda: "jobs_restored" in logs(cluster), within_s=30)
-    eventually(lambda: client.admin.cluster_status().metadata.state == "available", within_s=30)
-    assert client.admin.cluster_status().cluster_id != lost_id
+    eventually(lambda: leader_overview(client).metadata.state == "available", within_s=30)
+    assert leader_overview(client).cluster_id != lost_id
     with pytest.raises(FailedPrecondition, match="has no results"):
         list(client.job("done").results())
     assert (client.job("done").info().uid, client.job("done").info().state) == (done.uid, "succeeded")
@@ -203,7 +203,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
         two.cli("cluster", "restore", file, *where, check=True)
     with two:
         clone = two.client()
-        assert clone.admin.cluster_status().cluster_id != client.admin.cluster_status().cluster_id
+        assert leader_overview(clone).cluster_id != leader_overview(client).cluster_id
         assert list(clone.job("done").results()) == [-1, -2]
         with pytest.raises(NotFound):
             clone.job("later").info()

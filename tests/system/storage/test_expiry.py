@@ -9,7 +9,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start, start_map
-from tests.support.cluster import eventually
+from tests.support.cluster import eventually, leader_overview
 from tests.support.rest import Http
 from tiflow.client import job as job_module
 
@@ -39,7 +39,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     client = cluster.client()
     client.command(["false"], id="failed", retries=0).wait(timeout=30)
     start_map(client, "operator:neg", [1], id="succeeded").wait(timeout=30)
-    eventually(lambda: client.admin.cluster_status().archived == 2)
+    eventually(lambda: leader_overview(client).archived == 2)
     before = client.job("succeeded").info(), list(client.job("succeeded").history().events)
 
     url = mysql.create_database("added_later")
@@ -100,7 +100,7 @@ def test_archived_jobs_raise_their_own_exceptions_until_their_keep_is_over(new_c
     kept = start(client, "operator:neg", 1, id="kept", keep="1h")
     expiring = [start(client, "operator:neg", 1), start(client, "operator:getitem", {}, 1, keep=0)]
 
-    eventually(lambda: client.admin.cluster_status().pruned == 6, within_s=60)
+    eventually(lambda: leader_overview(client).pruned == 6, within_s=60)
     eventually(lambda: sorted(archived_ids(cluster, "m1")) == ["call", "kept", "large", "map"])
 
     assert kept.result() == -1

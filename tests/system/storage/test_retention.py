@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from tests.support.calls import failures, start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.client import job as job_module
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
@@ -32,9 +32,9 @@ TRUE = (GroupSpec("main", Command(("true",))),)
 
 
 def archive(cluster: Cluster, client: Client, jobs: int) -> None:
-    total = client.admin.cluster_status().pruned + jobs
+    total = leader_overview(client).pruned + jobs
     (cluster.directory / "archive-now").touch()
-    eventually(lambda: client.admin.cluster_status().pruned == total, within_s=20)
+    eventually(lambda: leader_overview(client).pruned == total, within_s=20)
     (cluster.directory / "archive-now").unlink()
 
 
@@ -46,7 +46,7 @@ def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
     lines = cluster.get("m1").encode().splitlines(keepends=True)
     metrics = [line for line in lines if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_"))]
     found = {"pages": pages, "failed": client.jobs(state="failed"), "metrics": metrics}
-    found |= {"counts": client.admin.cluster_status().jobs, "schedules": client.schedules.list()}
+    found |= {"counts": leader_overview(client).jobs, "schedules": client.schedules.list()}
     for id in (job.id for job in client.jobs() if job.ended):
         found[id] = (
             client.job(id).info(),
@@ -95,7 +95,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
 
     with pytest.raises(FailedPrecondition, match="no task to retry"):
         client.job("good").retry()
-    assert client.admin.cluster_status().archived == 5
+    assert leader_overview(client).archived == 5
     cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
     restored, archived = backup.verify(cluster.directory / "backup", cluster.directory / "restored")
     assert sum(restored.state.job_counts().values()) == 1 + archived
@@ -121,5 +121,5 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
             with pytest.raises(NotFound):
                 call()
     assert client._masters.call(submission).uid == repeated.uid
-    assert client.admin.cluster_status().jobs == {"waiting": 1, "succeeded": 2}
+    assert leader_overview(client).jobs == {"waiting": 1, "succeeded": 2}
     assert client.command(["true"], id="bad").wait(timeout=20).uid > bad.uid

@@ -13,7 +13,7 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.client import job as job_module
 from tiflow.master.archive import backup as backup_file
 from tiflow.rpc import api
@@ -52,7 +52,7 @@ def fill(client: tiflow.Client) -> None:
     client.job("archived").cancel()
     client.job("deleted").cancel()
     start_map(client, "builtins:len", [LARGE, os.urandom(1_500_000)], id="results").wait()
-    eventually(lambda: client.admin.cluster_status().pruned == 3)
+    eventually(lambda: leader_overview(client).pruned == 3)
 
 
 def contents(client: tiflow.Client) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     eventually(is_repaired)
 
     with pytest.raises(tiflow.errors.PermissionDenied):
-        client._masters.call(api.WriteValue(client.admin.cluster_status().cluster_id, "name", b"value"))
+        client._masters.call(api.WriteValue(leader_overview(client).cluster_id, "name", b"value"))
 
 
 def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
@@ -135,7 +135,7 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
     cluster.cli("cluster", "backup", str(tmp_path / "online"))
     eventually(lambda: not first.exists() and len(list(scheduled.glob("*.backup"))) == 2)
     now_ms = client.admin.raft_status()[0].clock_at_ms
-    eventually(lambda: client.admin.cluster_status().metadata.backup_at_ms > now_ms)
+    eventually(lambda: leader_overview(client).metadata.backup_at_ms > now_ms)
     cluster.kill_host("e1")
     cluster.kill("m1")
     cluster.cli("cluster", "backup", "--offline", str(cluster.data_dir("m1")), str(tmp_path / "offline"))

@@ -12,10 +12,11 @@ from threading import Event
 import pytest
 
 import tiflow
-from tests.support.cluster import Cluster, eventually
+from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.system.upgrade.releases import changed, cli, lead, patch
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
 from tiflow.sched.state.commands import FORMAT
+from tiflow.views.upgrade import pending_upgrade
 
 NEXT = (
     ("sched/state/commands.py", r"^FORMAT: Final = (\d+)", "FORMAT: Final = 99"),
@@ -112,7 +113,7 @@ def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., C
                     lead(cluster, name)
                     known = newest_mark(cluster)
                     eventually(lambda known=known: newest_mark(cluster) > known, within_s=30)
-                    assert cluster.client().admin.cluster_status().format == FORMAT
+                    assert leader_overview(cluster.client()).format == FORMAT
                 cluster.client().admin.raft_snapshot()  # the other release has to read it
         finally:
             stop.set()
@@ -126,7 +127,7 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
 ):
     cluster = new_cluster(masters=3, executors=0)
     client, last = cluster.client(), cluster.addresses["m3"]
-    eventually(lambda: client.admin.cluster_status().revision)
+    eventually(lambda: leader_overview(client).revision)
     for name in ("m1", "m2"):
         restart(cluster, name, patch(next_release))
     for leader in ("m3", "m1"):
@@ -140,7 +141,7 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
 
     eventually(lambda: "uses format 99" in cluster.cli("cluster", "finalize-upgrade").stdout)
 
-    assert (client.admin.cluster_status().upgrade, client.admin.finalize_upgrade()) == (None, 99)
+    assert (leader_overview(client).format, client.admin.finalize_upgrade()) == (99, 99)
     restart(cluster, "m3", "")
     assert cluster.wait_exit("m3") == 5
     assert re.search("upgrade it|needs a newer tiflow", cluster.log("m3").splitlines()[-1])
@@ -155,15 +156,15 @@ def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
     def hours_left(at_hour: int) -> int:
         restart(cluster, "m1", f"{patch(next_release)}\n{LATER.format(ms=at_hour * HOUR_MS)}")
         cluster.wait_leader()
-        upgrade = cluster.client().admin.cluster_status().upgrade
+        upgrade = pending_upgrade(leader_overview(cluster.client()).format, cluster.client().admin.raft_status())
         return round(upgrade.finalize_in_ms / HOUR_MS) if upgrade else 0
 
-    eventually(lambda: cluster.client().admin.cluster_status().revision)
+    eventually(lambda: leader_overview(cluster.client()).revision)
     assert [hours_left(0), hours_left(10), hours_left(20)] == [24, 14, 4]
     restart(cluster, "m1", "")
     cluster.wait_leader()
     assert [hours_left(30), hours_left(54)] == [24, 0]
-    eventually(lambda: cluster.client().admin.cluster_status().format == 99)
+    eventually(lambda: leader_overview(cluster.client()).format == 99)
 
 
 def restart(cluster: Cluster, name: str, release: str) -> None:

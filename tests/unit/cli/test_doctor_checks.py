@@ -16,9 +16,13 @@ from tiflow.daemon.histogram import Histogram
 from tiflow.master.api.hosts import HostService
 from tiflow.views.diagnosis import HostInfo
 from tiflow.views.masking import masked, masked_text
-from tiflow.views.records import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
+from tiflow.views.overview import Overview, Throughput
+from tiflow.views.records import ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
 
 NOW_MS, GIB = 1_800_000_000_000, 1 << 30
+OVERVIEW = Overview(
+    NOW_MS, (), (), Throughput(0, 1, (), (), None), {}, {}, {}, 0, MetadataInfo("available"), "", format=1
+)
 M1 = MasterInfo("m1", "a:1", role="leader", version=__version__, disk_free_bytes=9 * GIB, clock_at_ms=NOW_MS)
 M1, M2 = replace(M1, master_clocks_ms={"b:1": 0}), replace(M1, name="m2", address="b:1", role="follower")
 E1 = ExecutorInfo("u", "e1", "c:1", "alive", version=__version__)
@@ -27,7 +31,7 @@ HEALTHY = Facts(
     NOW_MS,
     contacts=(Contact("a:1", M1, (M1, M2), 0), Contact("b:1", M2, (M1, M2), 0)),
     masters=(M1, M2),
-    cluster=ClusterInfo(metadata=MetadataInfo("available")),
+    cluster=OVERVIEW,
     executors=(E1,),
     master_hosts=(HostInfo("m1", fsync_ms=5),),
     executor_hosts=(HOST,),
@@ -63,7 +67,7 @@ def host(**fields: object) -> dict[str, object]:
         ({"executors": (replace(E1, clock_offset_ms=700),)}, "warn clock e1"),
         ({"executors": (replace(E1, version="0.0.1"),)}, "warn versions e1"),
         ({"executors": (replace(E1, state="gone"),)}, "warn executors cluster"),
-        ({"cluster": ClusterInfo(metadata=MetadataInfo("unavailable", "mysql://db"))}, "fail metadata cluster"),
+        ({"cluster": replace(OVERVIEW, metadata=MetadataInfo("unavailable", "mysql://db"))}, "fail metadata cluster"),
     ],
 )
 def test_each_problem_is_one_finding_with_a_remedy(changes: dict[str, object], expected: str):

@@ -419,7 +419,6 @@ class Recorder:
             groups,
             50 + number % 2,
             {"team": "x"},
-            retries_max=40 if limited else None,
             max_failures=9 * (number % 4 == 1),
             job_timeout_ms=50_000 * limited,
             queue_timeout_ms=7_000 * (number == 6),
@@ -487,7 +486,7 @@ class Recorder:
     def use_pool(self, step: int) -> None:
         """Add groups, cancel some of their tasks, and drop them. The pool is sealed, or fails without its client."""
         if step % 20 == 0:
-            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, on_lost_result="fail", is_call=True)
+            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, is_call=True)
             self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
         job = self.machine.state.jobs.get(f"pool-{step // 20 * 20}")
         if job is None:

@@ -71,7 +71,6 @@ WRITES = {
     "SubmitJob",
     "TriggerSchedule",
     "UndrainExecutor",
-    "UpdateSchedule",
 }
 
 

@@ -60,11 +60,9 @@ follow_ups = st.sampled_from(
 limits = st.fixed_dictionaries(
     {},
     optional={
-        "retries_max": st.sampled_from([0, 1, 5]),
         "max_failures": st.sampled_from([0, 1, 3]),
         "job_timeout_ms": st.sampled_from([0, 900, 20_000]),
         "queue_timeout_ms": st.sampled_from([0, 900, 5_000]),
-        "on_lost_result": st.sampled_from(["rerun", "fail"]),
         "open": st.booleans(),
         "client_ttl_ms": st.sampled_from([0, 9]),
         "on_failure": follow_ups,

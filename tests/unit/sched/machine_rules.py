@@ -463,7 +463,7 @@ class Rules(Base):
             free[0] if free else id,
             (GroupSpec("master", Framework("copy"), retry=of_member(retry)),),
             project=project,
-            **{**limits, "open": True, "client_ttl_ms": 0, "on_lost_result": "rerun"},
+            **{**limits, "open": True, "client_ttl_ms": 0},
         )
         self.tokens += 1
         self.apply(SubmitJob(spec, f"token-{self.tokens}", self.now_ms))

@@ -70,7 +70,6 @@ class ModelJob:
     canceled: bool = False
     failed: bool = False  #: failed before all tasks had ended
     paused: bool = False
-    retried: int = 0
     ended_once: bool = False  #: deadlines no longer apply, even if a task runs again
     rows: list[Row] = field(default_factory=list)
     sealed: bool = False
@@ -169,7 +168,7 @@ class ModelJob:
                     task.failures, task.due_ms = 0, (min(task.due_ms[0], now_ms), min(task.due_ms[1], now_ms))
 
     def retry(self, group: str, indexes: range | None, now_ms: int) -> None:
-        self.submitted_ms, self.retried, self.started, self.ended_once = now_ms, 0, False, False
+        self.submitted_ms, self.started, self.ended_once = now_ms, False, False
         self.canceled = self.failed = False
         self.followed = None
         for name in self.tasks:

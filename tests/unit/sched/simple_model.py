@@ -226,7 +226,7 @@ class ReferenceModel:
             case PutSchedule():
                 uid = reply.value.uid
                 known = self.schedules.setdefault(
-                    command.name, ModelSchedule(uid, command, command.next_at_ms, command.paused)
+                    command.name, ModelSchedule(uid, command, command.next_at_ms, bool(command.paused))
                 )
                 assert (known.uid, known.command.token) == (uid, command.token)
             case PauseSchedule():
@@ -305,7 +305,7 @@ class ReferenceModel:
 
     def can_queue(self, name: str, tasks: int) -> bool:
         """Whether the quota of the project allows `tasks` more waiting tasks."""
-        return not 0 < self.projects.get(name, SetProject(name)).tasks_max < self.usage(name)[1] + tasks
+        return not tasks or not 0 < self.projects.get(name, SetProject(name)).tasks_max < self.usage(name)[1] + tasks
 
     def has_slots(self, project: str) -> bool:
         known = self.projects.get(project, SetProject(project))
@@ -666,14 +666,12 @@ class ReferenceModel:
             task.failures += 1
             exited = 0 < event.exit_code < NOT_STARTED
             excluded = exited and policy.retry_on and event.exit_code not in policy.retry_on
-            budget = job.job.spec.retries_max
             final = job.closed or event.final or excluded or 0 < policy.attempts <= task.failures
             if task.revoked:
                 task.move(TaskState.CANCELED)
-            elif final or (budget is not None and job.retried >= budget):
+            elif final:
                 task.move(TaskState.FAILED)
             else:
-                job.retried += 1
                 task.back_off(policy, now_ms)
         elif job.closed:
             task.move(TaskState.CANCELED)
@@ -723,14 +721,6 @@ class ReferenceModel:
         if job.status() in JOB_TERMINAL and not command.is_retry:
             return
         if (alive or row.shared) and not command.missing:
-            return
-        task = job.tasks[row.placement.group][command.index]
-        if job.job.spec.on_lost_result == "fail" and not command.is_retry:
-            task.move(TaskState.FAILED)
-            job.rows.append(Row(row.placement, command.index, command.index + 1, "failed"))
-            job.failed = True
-            job.cancel_waiting()
-            row.rerun.add(command.index)
             return
         lost = {(command.row, command.index)}
         if command.others_from >= 0 and not command.missing:

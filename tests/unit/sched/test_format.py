@@ -101,7 +101,7 @@ def test_defaults_of_a_job_are_not_encoded():
     placement = structs.replace(placement, strategy="".join(["spr", "ead"]))
     work = Command(("true",), "")
     group = GroupSpec("g", work, retry=retry, limits=limits, placement=placement, grace_ms=int("5000"))
-    spec = JobSpec("j", (group,), project="".join(["def", "ault"]), on_lost_result="".join(["re", "run"]))
+    spec = JobSpec("j", (group,), project="".join(["def", "ault"]))
 
     data: Any = msgpack.decode(encode_command(SubmitJob(spec, "t", 7)))
 

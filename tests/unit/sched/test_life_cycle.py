@@ -13,7 +13,6 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.duties import due, next_due_ms
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.planner import plan
-from tiflow.sched.state.bitsets import lowest
 from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
@@ -172,37 +171,6 @@ def test_a_job_can_be_canceled_while_it_is_paused_or_waits_for_a_retry(cluster):
 # Retries.
 
 
-def test_retries_max_is_shared_by_all_tasks_and_used_by_the_first_failures(cluster):
-    job, executor = submit(cluster, count=4, retries_max=3), cluster.register(slots=4)
-
-    cluster.event(cluster.place(job, executor, 0, 2), "failed")
-    cluster.event(cluster.place(job, executor, 2, 4), "failed")
-
-    states = [cluster.task(job, index)[0] for index in range(4)]
-    assert states == [TaskState.WAITING] * 3 + [TaskState.FAILED]
-    assert cluster.state.jobs[job.id].retries == 3
-    cluster.now_ms += 2_000
-    cluster.event(cluster.place(job, executor, 0, 1, attempt=2), "failed")
-    assert cluster.task(job, 0)[0] is TaskState.FAILED
-
-
-def test_a_job_without_retries_fails_with_the_first_failure(cluster):
-    job = submit(cluster, retries_max=0)
-
-    cluster.event(cluster.place(job, cluster.register(), 0, 1), "failed")
-
-    assert cluster.status(job) is JobState.FAILED
-
-
-def test_the_loss_of_an_executor_does_not_count_for_retries_max(cluster):
-    job, executor = submit(cluster, retries_max=0), cluster.register()
-    cluster.place(job, executor, 0, 1)
-
-    cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
-
-    assert cluster.task(job) == (TaskState.WAITING, 2)
-
-
 @pytest.mark.parametrize(
     ("work", "event", "state"),
     [
@@ -337,10 +305,6 @@ def test_deadlines_of_deleted_jobs_are_dropped(cluster):
 
 
 # Helpers and documentation.
-
-
-def test_lowest_returns_the_lowest_set_bits():
-    assert [lowest(0b1011, count) for count in range(5)] == [0, 0b1, 0b11, 0b1011, 0b1011]
 
 
 @pytest.mark.parametrize(("heading", "table"), [("job", JOB_TRANSITIONS), ("task", TASK_TRANSITIONS)])

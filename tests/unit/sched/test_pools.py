@@ -341,19 +341,6 @@ def lost(cluster: Cluster, results: bytes = KEPT, **fields: Any) -> Job:
     return job
 
 
-def test_a_lost_result_fails_the_job_if_on_lost_result_is_fail(cluster):
-    job = lost(cluster, on_lost_result="fail")
-
-    for _ in range(2):
-        cluster.apply(RerunLost(job.uid, 0, 0))
-
-    assert cluster.status(job) is JobState.FAILED
-    assert cluster.task(job)[0] is TaskState.FAILED
-    assert cluster.state.jobs["j"].failure == "the result of task 0 of group g was lost (on-lost-result = fail)"
-    assert [row.outcome for _, row in results(cluster.state, job.uid, 0, 9)] == ["succeeded", "failed"]
-    assert [event.state for event in cluster.state.events[job.uid].events if event.state] == ["failed"]
-
-
 def test_a_result_in_a_shared_store_survives_its_executor(cluster):
     job = lost(cluster, msgpack.encode([[1_000, "sha", "file:///shared/1"]]))
 

@@ -137,13 +137,24 @@ def test_the_oldest_jobs_are_pruned_first_and_after_their_retention(
     assert prunable(state, state.revision, now_ms, 9 * DAY_MS) is None, "nothing to propose"
 
 
+def test_only_the_jobs_that_are_due_are_looked_at(cluster: Cluster):
+    short = JobSpec("short", (GroupSpec("g", Command(("true",)), 0),), keep_ms=5)
+    finished(cluster, "old")
+    cluster.now_ms += DAY_MS
+    uid = cluster.apply(SubmitJob(short, "token", cluster.now_ms)).uid
+    cluster.state.jobs.pop("old")  # a look at this job would raise KeyError
+
+    assert prunable(cluster.state, 0, cluster.now_ms + 4, 9 * DAY_MS) is None
+    assert prunable(cluster.state, 0, cluster.now_ms + 5, 9 * DAY_MS) == PruneJobs(0, ((uid, uid),))
+
+
 def test_pruning_reduces_the_state_and_the_snapshot(cluster: Cluster):
     empty = len(b"".join(cluster.machine.snapshot()))
     for number in range(60):
         finished(cluster, f"j{number}", count=4, results=b"\x94\xc4\x64" + b"r" * 100)
     full = len(b"".join(cluster.machine.snapshot()))
     assert full > empty + 60 * 100
-    cluster.now_ms += LIMITS.submit_window_ms + LIMITS.clock_slack_ms + 1
+    cluster.now_ms += LIMITS.submit_window_ms + 3_600_000 + 1
 
     assert prune_all(cluster) == 60
 

@@ -44,12 +44,11 @@ def lost_result(cluster: Cluster) -> Job:
     return job
 
 
-@pytest.mark.parametrize("on_lost_result", ["rerun", "fail"])
 @pytest.mark.parametrize("fields", [{}, {"missing": True}, {"others_from": 0}, {"files_stop": 2}])
 @pytest.mark.parametrize("last", ["succeeded", "failed"])
-def test_reading_a_lost_result_does_not_change_an_ended_job(cluster, on_lost_result, fields, last):
+def test_reading_a_lost_result_does_not_change_an_ended_job(cluster, fields, last):
     group = GroupSpec("g", Command(("true",)), 2, retry=RetryPolicy(1, 0, 1, 0, 0))
-    job = cluster.apply(SubmitJob(JobSpec("j", (group,), on_lost_result=on_lost_result), "t", cluster.now_ms))
+    job = cluster.apply(SubmitJob(JobSpec("j", (group,)), "t", cluster.now_ms))
     executor = cluster.register()
     cluster.event(cluster.place(job, executor, 0, 1), "succeeded", results=KEPT)
     cluster.event(cluster.place(job, executor, 1, 2), last)

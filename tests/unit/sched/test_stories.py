@@ -32,6 +32,15 @@ def cluster() -> Cluster:
     return Cluster()
 
 
+def test_the_history_of_a_canceled_job_has_only_tasks_that_exist(cluster):
+    job = cluster.submit()
+    cluster.place(job, cluster.register(), 0, 1)
+
+    cluster.apply(CancelJob(job.id))
+
+    assert [step.kind for step in cluster.state.attempt_logs[job.uid].newest] == ["placed"]
+
+
 # Resource usage.
 
 

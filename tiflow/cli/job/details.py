@@ -232,7 +232,7 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
     for key, value in table.items():
         if isinstance(value, dict):
             yield from _flat(value, f"{prefix}{key}.")
-        elif value or prefix.startswith("config.") or (value == 0 and key in ("attempts", "retries_max", "priority")):
+        elif value or prefix.startswith("config.") or (value == 0 and key in ("attempts", "priority")):
             yield prefix + key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 

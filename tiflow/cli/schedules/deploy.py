@@ -97,9 +97,10 @@ def _deploy_job_file(
         known = schedules.get(qualified(name, project), times=0)
         if known.function:
             raise AlreadyExists(f"{name} is deployed from {known.function}; choose another name with --id")
-        paused = paused or known.paused
     with job_file.errors_name(file):
-        info = schedules.create(name, spec, paused=paused, replace=True, project=project, dry_run=dry_run, **settings)
+        info = schedules.create(
+            name, spec, paused=paused or None, replace=True, project=project, dry_run=dry_run, **settings
+        )
     return Deployment(info.name, "", "", {}, info)
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, split_commas
 from tiflow.client.admin.audit import Audit
-from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc import api
 from tiflow.rpc.race import race
 from tiflow.rpc.to_masters import MasterChannel
@@ -23,7 +23,7 @@ from tiflow.views.events import ClusterEvent
 from tiflow.views.executors import STATES, by_name, find, matches
 from tiflow.views.health import leader_of
 from tiflow.views.overview import ClusterOverview, Dashboard
-from tiflow.views.records import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo
+from tiflow.views.records import ExecutorInfo, HoldInfo, MasterInfo
 
 OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
 TASKS_PER_PAGE = 1_000
@@ -181,13 +181,6 @@ class Admin:
         check_type("job", job, str)
         return find_dashboard(self._masters, self.raft_status(), job, with_token=with_token)
 
-    def cluster_status(self) -> ClusterInfo:
-        """Return an overview of the cluster. Without a leader, it only contains the masters."""
-        try:
-            return self._masters.call(api.ClusterStatus())
-        except Unavailable:
-            return ClusterInfo(masters=self.raft_status())
-
     def finalize_upgrade(self) -> int:
         """Finalize an upgrade, if one is pending, and return the format of the log. This enables the new features,
         and masters can no longer go back to the previous release.
@@ -221,7 +214,7 @@ class Admin:
         timeout_ms = duration_ms(timeout, "timeout")
         self._masters.call(api.HoldCluster(hold_ms, tuple(split_commas(new_masters))))
         until_s = time.monotonic() + timeout_ms / 1_000
-        while (hold := self._masters.call(api.ClusterStatus()).hold) is not None:
+        while (hold := self._masters.call(api.GetOverview()).hold) is not None:
             if not hold.unconfirmed or time.monotonic() >= until_s:
                 return hold
             time.sleep(0.2)

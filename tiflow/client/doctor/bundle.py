@@ -69,14 +69,13 @@ def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding,
         return
     no_leader = TiflowError(facts.leader_error)
     yield "raft-status.json", facts.masters
-    yield "cluster-status.json", facts.cluster or no_leader
+    yield "overview.json", facts.cluster or no_leader
     yield "executors.json", no_leader if facts.executors is None else facts.executors
     yield "machines.json", {"masters": facts.master_hosts, "executors": facts.executor_hosts}
 
     via: Callable[..., Any] = partial(ask, masters, facts.via)
     calls: dict[str, Callable[[], Any]] = {
-        name: (lambda: no_leader) if facts.leader_error else partial(via, request)
-        for name, request in (("overview.json", api.GetOverview()), ("jobs.json", api.ListJobs()))
+        "jobs.json": (lambda: no_leader) if facts.leader_error else partial(via, api.ListJobs())
     }
     direct = {one.own.address: one.address for one in facts.contacts if one.own}
     for master in facts.masters:

@@ -11,7 +11,7 @@ from tiflow.security.tokens import EXPIRY_WARNING_MS
 from tiflow.views.diagnosis import FAIL, OK, UNKNOWN, WARN, Finding
 from tiflow.views.executors import by_name
 from tiflow.views.health import diagnose
-from tiflow.views.upgrade import obstacles
+from tiflow.views.upgrade import obstacles, pending_upgrade
 
 BEHIND_MAX = 10_000  #: entries, as in the alerts
 GONE_WARN_MS = 3_600_000
@@ -183,7 +183,7 @@ def versions(facts: Facts) -> Iterator[Result]:
     for kind, name, version in others:
         remedy = "install the same release everywhere, first on the masters"
         yield Result("versions", WARN, f"has {version}; most masters have {usual}", remedy, kind, name)
-    if upgrade := facts.cluster and facts.cluster.upgrade:
+    if upgrade := facts.cluster and pending_upgrade(facts.cluster.format or 0, facts.masters):
         remedy = "finish it, then run `tiflow cluster finalize-upgrade`"
         why = obstacles(upgrade)
         yield Result("versions", WARN, "an upgrade is not finalized" + f": {why}" * bool(why), remedy)

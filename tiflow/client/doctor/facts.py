@@ -18,7 +18,8 @@ from tiflow.rpc.host import host_info
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
 from tiflow.views.diagnosis import HostInfo
-from tiflow.views.records import ClusterInfo, ExecutorInfo, MasterInfo
+from tiflow.views.overview import Overview
+from tiflow.views.records import ExecutorInfo, MasterInfo
 
 CONTACT_S = 3.0  #: time limit for a master's own status
 ANSWER_S = 5.0  #: the same for questions that it passes on
@@ -55,7 +56,7 @@ class Facts(Struct):
     via: str = ""  #: address of the master that was asked about the others
     caller: Principal | None = None
     masters: tuple[MasterInfo, ...] = ()
-    cluster: ClusterInfo | None = None
+    cluster: Overview | None = None
     executors: tuple[ExecutorInfo, ...] | None = None
     leader_error: str = ""  #: why these two are unknown
     master_hosts: tuple[HostInfo, ...] = ()
@@ -153,7 +154,7 @@ def _ask_cluster(masters: MasterChannel, facts: Facts) -> None:
     }
     calls |= {"caller": partial(via, api.GetCaller()), "hosts": partial(_ask_executors, masters, facts)}
     if any(master.role == "leader" for master in up):
-        calls |= {"cluster": partial(via, api.ClusterStatus()), "executors": partial(via, api.ListExecutors())}
+        calls |= {"cluster": partial(via, api.GetOverview()), "executors": partial(via, api.ListExecutors())}
     else:
         facts.leader_error = "there is no leader"
     replies = at_once(calls)

@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from msgspec.structs import replace
-
 from tiflow.base import ids
 from tiflow.client import starting
 from tiflow.client.connection import Connection
@@ -54,11 +52,8 @@ def deploy(client: Connection, job: object, project: str, dry_run: bool) -> Depl
     upload = client._new_upload(project or client.project or DEFAULT_PROJECT, dry_run=dry_run)
     token = ids.new_uid(client._rng)
     with ship.shipped(submission.spec_of(client, job, Arguments(), upload, is_deployed=True), upload, name) as spec:
-        if known is None:
-            request: api.Request[ScheduleInfo] = api.CreateSchedule(name, spec, token=token, **settings)
-        else:  # an update leaves a paused schedule paused
-            request = api.UpdateSchedule(name, token, spec, **settings)
-        schedule = client._masters.call(replace(request, dry_run=dry_run))
+        request = api.CreateSchedule(name, spec, token=token, replaces=known is not None, dry_run=dry_run, **settings)
+        schedule = client._masters.call(request)
     return Deployment(
         schedule.name, schedule.version, known.version if known else "", _older(client, schedule), schedule
     )

@@ -25,6 +25,7 @@
 Standard library only: worker processes import this.
 """
 
+import hashlib
 import os
 from collections.abc import Collection
 from contextlib import suppress
@@ -69,8 +70,13 @@ def new_files(box: str, index: int, attempt: int) -> str:
     return f"{box}/files.{index}.{attempt}"
 
 
-def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:
-    return f"{data_dir}/results/{job_uid}/{group}/{index}.{attempt}"
+def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, exception: str = "") -> str:
+    """`exception` is the SHA-256 of what the task has raised. The masters do not tell it to viewers, so viewers
+    cannot name that file. It is hashed again, because it comes from outside and must not contain a slash."""
+    path = f"{data_dir}/results/{job_uid}/{group}/{index}.{attempt}"
+    if exception:
+        path += f".{hashlib.sha256(exception.encode()).hexdigest()}"
+    return path
 
 
 def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:

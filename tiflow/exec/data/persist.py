@@ -36,7 +36,7 @@ def task_of(run: Run, index: int) -> Task:
     return Task(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
 
 
-def store_result(box: str, task: Task, result: Result | None) -> None:
+def store_result(box: str, task: Task, result: Result | None, *, is_exception: bool = False) -> None:
     if not isinstance(result, KeptResult):
         return
     data_dir = layout.data_dir_of(box)
@@ -44,7 +44,8 @@ def store_result(box: str, task: Task, result: Result | None) -> None:
         if result.url:
             layout.mark_shared(data_dir, task.job_uid)
         else:
-            _move(layout.new_result(box, task.number, task.attempt), layout.result_path(data_dir, *task), 0)
+            path = layout.result_path(data_dir, *task, result.sha256 if is_exception else "")
+            _move(layout.new_result(box, task.number, task.attempt), path, 0)
     except OSError as error:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
 
@@ -71,7 +72,7 @@ def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> 
             try:
                 if has_outputs:
                     store_files(box, task)
-                store_result(box, task, outcome)
+                store_result(box, task, outcome, is_exception=not end.result)
             except OSError as error:
                 if end.result is not None:
                     kept[at] = replace(end, result=None, error=cut(str(error)), is_fault=True)

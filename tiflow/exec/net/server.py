@@ -119,7 +119,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
                 if request.file:
                     file = outputs.open_kept(layout.files_path(*task), request.file)
                 else:
-                    file = outputs.open_kept(*os.path.split(layout.result_path(*task)))
+                    file = outputs.open_kept(*os.path.split(layout.result_path(*task, request.exception)))
             except (FileNotFoundError, PermissionError):
                 what = f"file {request.file}" if request.file else "result"
                 raise NotFound(

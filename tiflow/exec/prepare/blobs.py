@@ -76,9 +76,12 @@ class Blobs:
     def _in_use(self) -> set[Key]:
         return {Key(task.project, one.blob) for task in self._agent.assignments() for one in task.spec.attachments}
 
-    def _open_result(self, result: ResultFile) -> BinaryIO:
-        path = layout.result_path(self._data_dir, result.job_uid, result.group, result.index, result.attempt)
-        return outputs.open_kept(*os.path.split(path))
+    def _open_result(self, result: ResultFile, sha256: str) -> BinaryIO:
+        task = self._data_dir, result.job_uid, result.group, result.index, result.attempt
+        try:
+            return outputs.open_kept(*os.path.split(layout.result_path(*task)))
+        except FileNotFoundError:
+            return outputs.open_kept(*os.path.split(layout.result_path(*task, exception=sha256)))
 
     async def prepare(self, assignment: Assignment) -> Assignment:
         """See `step.py`."""

@@ -24,7 +24,7 @@ from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.query.blobs import result_blobs
 from tiflow.sched.state.model import Placement
-from tiflow.security.principal import EXECUTOR, Caller
+from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
 from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 from tiflow.store.holder import READ_S_MAX, Holder
@@ -130,7 +130,7 @@ class BlobService:
         replicator, row = self._replicator, self._own_placement(request.placement, caller)
         job = self._context.state.job_of(row.uid) if row else None
         if row is None or job is None or job.closed:
-            raise FailedPrecondition(f"placement {request.placement} has ended, or its job is being stopped")
+            raise FailedPrecondition("the attempt has ended, or its job is being stopped")
         key = Key(job.spec.project, request.blob)
         lease = f"placement {row.id}"  # with a space, so that no client can name it
         await self._lease(replicator, api.KeepBlobs(lease, key.project, (key.blob,)), [key])
@@ -162,7 +162,9 @@ class BlobService:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         blob = result_blobs(state, job).get(request.row)
         if blob is None:
-            raise NotFound(f"result row {request.row} of job {job.id} has no durable result")
+            raise NotFound(f"result row {request.row} of job {job.id} has no result that other machines keep")
+        if state.results[job.uid, request.row].exception and not caller.principal.has_role(SUBMITTER):
+            raise PermissionDenied(f"{caller.principal} may not read exceptions, which needs the role {SUBMITTER}")
         with suppress(NotFound):
             return await self.read_part(Key(job.spec.project, blob), request.offset)
         if not self._replicator.knows_holders:
@@ -237,7 +239,7 @@ class BlobService:
     async def read_part(self, key: Key, offset: int = 0) -> bytes:
         """Return a part of a blob from any holder. Raises NotFound if no holder that runs has it, and Unavailable."""
         entry, live = self._replicator.catalog.entries.get(key), self._replicator.places().live
-        failure: TiflowError = NotFound("no holder has the blob")
+        failure: TiflowError = NotFound("no executor or master has the data")
         for holder in filter(live.__contains__, list(entry.holders) if entry else ()):
             try:
                 for part in await self._relay(api.ReadBlobs(holder, key.project, (key.blob,), offset)):

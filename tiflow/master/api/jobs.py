@@ -213,10 +213,6 @@ class JobService:
             reasons += [one.summary for one in await self._explain(job)][:1] if self._context.reading_leader else []
         return FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
 
-    async def explain_job(self, request: api.ExplainJob, caller: Caller) -> Sequence[Explanation]:
-        _, job = await self._context.find(await self._context.read(), request.id)
-        return await self._explain(job)
-
     async def _explain(self, job: Job) -> list[Explanation]:
         reasons = []
         for reason in _explanations(self._context.leader, job.uid):

@@ -1,8 +1,6 @@
 """The handlers of the requests about the masters and the cluster as a whole: status, transfer, upgrade and hold."""
 
-import asyncio
 import os
-from collections import Counter
 
 from tiflow import __version__
 from tiflow.base.values import normal_address
@@ -11,7 +9,6 @@ from tiflow.master.api.storage import StorageService
 from tiflow.master.context import Context
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.sessions.leases import margin_s
-from tiflow.master.views.jobs import executor_state
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import api
 from tiflow.sched.apply.prune import has_had_jobs
@@ -22,12 +19,9 @@ from tiflow.sched.state.commands import (
 from tiflow.security.principal import Caller
 from tiflow.store.holder import Holder
 from tiflow.views.records import (
-    ClusterInfo,
     MasterInfo,
-    MetadataInfo,
     PeerInfo,
 )
-from tiflow.views.upgrade import pending_upgrade
 
 CLOCKS_SHOWN_MAX = 10  #: executors whose clocks differ most
 
@@ -102,28 +96,6 @@ class MasterService:
 
     async def raft_snapshot(self, request: api.RaftSnapshot, caller: Caller) -> int:
         return await self._raft.snapshot()
-
-    async def cluster_status(self, request: api.ClusterStatus, caller: Caller) -> ClusterInfo:
-        state = await self._context.read()
-        leader = self._context.reading_leader
-        sessions = leader.sessions if leader else {}
-        jobs, pruned, archived = state.job_counts(), state.pruned_total, sum(state.archived_jobs.counts.values())
-        executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
-        hold = leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None
-        revision, masters = state.revision, await self.ask_masters()
-        return ClusterInfo(
-            cluster_id=self._raft.cluster_id,
-            revision=revision,
-            format=state.format,
-            masters=tuple(masters),
-            upgrade=pending_upgrade(state.format, masters),
-            hold=hold,
-            executors=dict(sorted(executors.items())),
-            jobs=jobs,
-            pruned=pruned,
-            archived=archived,
-            metadata=MetadataInfo(**self._storage.status()),
-        )
 
 
 def _master_info(node: NodeStatus, **more: object) -> MasterInfo:

@@ -49,9 +49,9 @@ async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[s
 
 
 async def reruns(state: State, request: api.FindOutputs) -> list[RerunLost]:
-    """Return the commands that compute lost files again; none if the job forbids it, or if it was tried too often."""
+    """Return the commands that compute lost files again; none if that was tried too often."""
     job, group = state.job_of(request.uid), state.groups.get((request.uid, request.group))
-    if request.lost is None or job is None or group is None or job.spec.on_lost_result != "rerun":
+    if request.lost is None or job is None or group is None:
         return []
     (executor, start, stop), commands = request.lost, []
     successes = Counter[int]()  # by the first task of a row

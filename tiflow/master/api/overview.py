@@ -84,6 +84,9 @@ class OverviewService:
             tasks_waiting=sum(one.waiting for name, one in state.usage.items() if principal.sees(name)),
             metadata=MetadataInfo(**self._storage.status()),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
+            cluster_id=self._context.raft.cluster_id,
+            archived=sum(state.archived_jobs.counts.values()),
+            pruned=state.pruned_total,
             revision=state.revision,
             changed_at_ms=state.wall_ms or None,
             format=state.format,
@@ -102,7 +105,7 @@ class OverviewService:
             page = await list_jobs(state, None, request, principal.projects)
             warning = "archived jobs are missing: the archive is slow"
         recent = (job for job in self._failed.by_id.values() if principal.sees(job.project))
-        jobs = sorted([*recent, *page.jobs], key=_end_ms)
+        jobs = sorted([*page.jobs, *recent], key=_end_ms)  # `recent` wins, because it has errors of tasks
         newest = sorted({schedule_of(job.id) or job.uid: job for job in jobs}.values(), key=_end_ms, reverse=True)
         problems = [Problem("job", job.id, "failed", job.error or _failures(job), job.ended_at_ms) for job in newest]
         return [one for one in problems if now_ms - (one.at_ms or 0) < DAY_MS], warning or page.warning
@@ -183,11 +186,10 @@ def _failures(job: JobInfo) -> str:
 
 def _data_problem(risk: Risk) -> Problem:
     size = terminal.size(sum(key.blob.size_bytes for key in risk.keys))
-    blobs = "1 blob" if len(risk.keys) == 1 else f"{len(risk.keys):,} blobs"
     if risk.state == "lost":
-        text = f"{size} in {blobs} on no executor or master that is running"
+        text = f"{size} of data on no executor or master that is running"
     else:
-        text = f"{size} in {blobs} with too few copies"
+        text = f"{size} of data with too few copies"
     if risk.jobs:
         text += f"; needed by {', '.join(risk.jobs)}"
     return Problem("data", risk.project, risk.state, text)

@@ -11,7 +11,7 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_defaults import with_retry_policy
-from tiflow.master.views.schedules import find_schedule, orphaned_runs, schedule_info, updated
+from tiflow.master.views.schedules import find_schedule, orphaned_runs, schedule_info
 from tiflow.rpc import api
 from tiflow.sched.apply.schedules import put_schedule
 from tiflow.sched.state.commands import (
@@ -65,11 +65,6 @@ class ScheduleService:
         schedule = await self._proposer.propose(command)
         leader.wake()
         return schedule_info(self._context.state, schedule)
-
-    async def update_schedule(self, request: api.UpdateSchedule, caller: Caller) -> ScheduleInfo:
-        """`RequestRouter` holds back other changes of the schedule until this one is applied."""
-        schedule = find_schedule(await self._context.read(), request.name)
-        return await self.create_schedule(updated(schedule, request), caller)
 
     async def get_schedule(self, request: api.GetSchedule, caller: Caller) -> ScheduleInfo:
         """Return a schedule with its next run times, at most TIMES_MAX."""

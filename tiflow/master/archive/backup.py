@@ -246,12 +246,9 @@ class WouldLose(FailedPrecondition):
     findings: Findings
 
 
-def inspect(
-    newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = (), *, has_executors: bool = True
-) -> Findings:
+def inspect(newest: Reader, others: Sequence[Reader] = (), keys: Sequence[Path] = ()) -> Findings:
     """Check the state of `newest`, with the data of `others` too. `keys` are directories like the data directory of a
-    master, in which the keys are; without any, what needs a key is named, but does not count as lost. For
-    `has_executors`, see `Available`."""
+    master, in which the keys are; without any, what needs a key is named, but does not count as lost."""
     state, readers = newest.machine.state, (newest, *others)
     checkpoints = {name for reader in readers for name in reader.checkpoints}
     lacks = []
@@ -264,7 +261,7 @@ def inspect(
         key_ids = {id for one in keys for id in SecretKeys(one / SECRET_KEYS, (), Channels(None)).known}
         authority = next(filter(None, map(_authority_in, keys)), b"")
     blobs = {key for reader in readers for key in reader.blobs}
-    available = Available(blobs, checkpoints, key_ids, has_executors)
+    available = Available(blobs, checkpoints, key_ids)
     problems = [
         *backup_check.problems(state, available),
         *backup_check.of_authority(newest.backup.cluster_id, newest.authority, authority),
@@ -301,7 +298,7 @@ def restore(
         chosen = backup.newest(backups, allow_loss=True)
         same = (one for one in readers[: len(paths)] if one.backup.state == chosen.state)
         newest = max(same, key=lambda one: one.position)
-        findings = inspect(newest, readers, [keys or data_dir, data_dir], has_executors=not chosen.online)
+        findings = inspect(newest, readers, [keys or data_dir, data_dir])
         if not allow_loss:
             _check_no_loss(newest.path, backups, findings)
         key_files = _key_files(keys, data_dir) if keys else {}

@@ -39,7 +39,6 @@ class Available(Struct, frozen=True):
     blobs: Container[Key]
     checkpoints: Container[str]  #: names of files
     key_ids: Container[str] | None  #: of the keys of secrets; None: nobody has said where the keys are
-    has_executors: bool  #: whether the old executors are assumed to remain, as in a move of the masters
 
 
 def problems(state: State, available: Available) -> Iterator[Problem]:
@@ -106,18 +105,12 @@ def _of_job(state: State, job: Job, available: Available) -> Iterator[Problem]:
         reason = f"{len(keys)} of its checkpoints are not in the backup, for example {keys[0]}"
         yield _about(job, reason, "add the backups of other masters, or write or delete these keys after the restore")
     if job.spec.is_pool:
-        reason = "is a pool, which continues only if its program still runs and reaches the restored masters"
+        reason = "has the calls of a program, and continues only if that program reaches the restored masters"
         yield _about(job, reason, "otherwise cancel the job, and run the program again", is_loss=False)
     elif not job.spec.durable and (count := _tasks_with_data_on_executors(state, job)):  # steps are in the state
         reason = f"the large results or output files of {count} finished tasks are only on their executors"
-        if job.spec.on_lost_result == "rerun":
-            remedy = "keep these executors, or the tasks must run again when their results are needed"
-            yield _about(job, reason, remedy, is_loss=False)
-        else:
-            remedy = (
-                "on-lost-result = fail forbids running them again, so keep these executors or submit the job again"
-            )
-            yield _about(job, reason, remedy, is_loss=not available.has_executors)
+        remedy = "keep these executors, or the tasks must run again when their results are needed"
+        yield _about(job, reason, remedy, is_loss=False)
 
 
 def _tasks_with_data_on_executors(state: State, job: Job) -> int:

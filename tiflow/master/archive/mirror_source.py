@@ -27,7 +27,7 @@ from tiflow.meta.queries import unpack_archive
 from tiflow.meta.records import Batch, JobVersion, Position
 from tiflow.sched.apply.checkpoints import COPIED, has_inherited
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import archive_of, spec_size
+from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, History, Job, JobEvents, Saved
 from tiflow.sched.state.tables import Tables
@@ -204,7 +204,7 @@ def _changed_jobs(state: Tables, after: int) -> tuple[int, list[Job], tuple[int,
             deleted.append(record.uid)
             continue
         jobs.append(record)
-        size += spec_size(record.spec)
+        size += record.spec_bytes
         if record.ended_at_ms:
             result_rows += record.result_rows
     return revision, jobs, tuple(deleted)

@@ -64,7 +64,7 @@ async def from_cluster(
         blobs = replicator()
         holders = set(blobs.catalog.holders(*key)).intersection(blobs.places().live) - failed
         if not holders and blobs.knows_holders:
-            raise NotFound(f"no running executor or master has the blob {key.blob.sha256} of project {key.project}")
+            raise NotFound(f"no running executor or master has the data {key.blob.sha256} of project {key.project}")
         if not holders:
             await asyncio.sleep(HOLDERS_WAIT_S)
             continue

@@ -9,7 +9,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import next_turn
-from tiflow.master.views.jobs import first_error
+from tiflow.master.views.failed_jobs import error_of
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
@@ -133,15 +133,6 @@ def _describe(draft: Draft, job: Job, event: JobEvent) -> tuple[str, str]:
     """Return `change` and `message` of the cluster event for an event of a job."""
     if event.kind != "ended":
         return event.kind, event.message
-    if event.state == "failed" and (error := _error(draft, job)):
+    if event.state == "failed" and (error := error_of(draft, job)):
         return "failed", f"{error} ({event.outcomes})"
     return event.state, event.outcomes
-
-
-def _error(draft: Draft, job: Job) -> str:
-    """Return why a job has failed, followed by the error of its first failed task."""
-    of_task = first_error(draft.state, job) if job.uid in draft.state.job_ids else ""
-    if not of_task:
-        rows = (row for (uid, _), row in draft.results.items() if uid == job.uid)
-        of_task = next((row.error for row in rows if row and row.outcome == "failed"), "")
-    return ": ".join(filter(None, (job.failure, of_task)))

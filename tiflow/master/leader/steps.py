@@ -122,7 +122,7 @@ class StepRequests:
             await self._stall(placement, call.index, request.no_room)
             return StepReply(must_exit=self._is_over(placement, call.index))
         if not self._machine.state.jobs[placement.job_id].spec.durable:
-            raise InvalidArgument(f"job {placement.job_id} is not durable")
+            raise InvalidArgument(f"job {placement.job_id} is not a workflow")
         if placement.group == MASTER_GROUP and request.after > self._machine.state.steps.of(uid).order:
             return _EXIT  # the process has outlasted a restore that has lost some of its steps
         if request.child is not None:

@@ -13,7 +13,7 @@ INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 20  #: groups of a job that are examined
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
-    *("quota", "secret", "backoff", "none"),
+    *("quota", "concurrency", "secret", "backoff", "none"),
 )
 
 
@@ -33,7 +33,7 @@ async def sample_refusal(state: State, placer: Placer) -> str | None:
 def _filter_of(explanation: Explanation) -> str:
     if explanation.cause == "room":
         return "quota"
-    if explanation.cause in ("secret", "quota"):
+    if explanation.cause in ("secret", "quota", "concurrency"):
         return explanation.cause
     if explanation.held:
         return "backoff"

@@ -1,10 +1,8 @@
 """Checks and dispatches client requests: handled here if this master is the leader, otherwise forwarded to it."""
 
-import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import Any, TypeVar
-from weakref import WeakValueDictionary
 
 import grpc
 import structlog
@@ -41,15 +39,10 @@ from tiflow.master.views.naming import with_keys, with_names
 from tiflow.rpc.api import (
     STALE_READS,
     CloneJob,
-    CreateSchedule,
-    DeleteSchedule,
-    PauseSchedule,
     ReadExecutor,
     RenewClient,
     Request,
-    ResumeSchedule,
     StartJob,
-    UpdateSchedule,
     check_request_size,
     decode_reply,
     decode_request,
@@ -83,7 +76,6 @@ class RequestRouter:
         self._context = context
         self._gate = gate
         self._audit = context.audit
-        self._schedules: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._channels = context.channels
         self._handlers = handlers
 
@@ -136,12 +128,7 @@ class RequestRouter:
     async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         self._check_leader(kind)
         request = with_keys(await _decode(kind, data), caller)
-        if isinstance(request, (CreateSchedule, UpdateSchedule, PauseSchedule, ResumeSchedule, DeleteSchedule)):
-            # an update must not undo a change that was made after it has read the schedule
-            async with self._schedules.setdefault(request.name, asyncio.Lock()):
-                reply = await self._handle(request, caller)
-        else:
-            reply = await self._handle(request, caller)
+        reply = await self._handle(request, caller)
         return encode(with_names(reply, caller.current_project))
 
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:

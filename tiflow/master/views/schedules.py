@@ -3,16 +3,13 @@
 from collections.abc import Iterable
 from itertools import chain
 
-from msgspec.structs import replace
-
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotFound
-from tiflow.rpc.api import CreateSchedule, UpdateSchedule
 from tiflow.sched.apply.schedules import runs_of
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JOB_TERMINAL, ArchivedJob, JobState, Schedule
 from tiflow.spec.cron import schedule_of
-from tiflow.spec.model import DEFAULT_PROJECT, Millis
+from tiflow.spec.model import Millis
 from tiflow.spec.notifications import kind_of
 from tiflow.views.records import RunInfo, ScheduleInfo
 
@@ -56,29 +53,6 @@ def find_schedule(state: State, name: str) -> Schedule:
     if schedule is None:
         raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
     return schedule
-
-
-def updated(schedule: Schedule, request: UpdateSchedule) -> CreateSchedule:
-    """Return the request that replaces a schedule with its changed copy."""
-    spec = request.job or schedule.spec
-    if spec.project == DEFAULT_PROJECT:
-        spec = replace(spec, project=schedule.spec.project)
-    # an alarm that was given as an option must not vanish with the next version of the job file
-    old = spec if spec.durable else schedule.spec
-    spec = replace(spec, on_failure=spec.on_failure or old.on_failure, on_success=spec.on_success or old.on_success)
-    settings = {
-        key: getattr(schedule if getattr(request, key) is None else request, key)
-        for key in ("cron", "timezone", "overlap", "missed")
-    }
-    return CreateSchedule(
-        schedule.name,
-        spec,
-        **settings,
-        token=request.token,
-        paused=schedule.paused,
-        replaces=True,
-        dry_run=request.dry_run,
-    )
 
 
 async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:

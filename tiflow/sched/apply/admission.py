@@ -192,7 +192,7 @@ def _restore_job(_state: Tables, command: RestoreJob) -> RestoreJob:
 
 def _add_group(state: Tables, command: AddGroup) -> AddGroup:
     if isinstance(command.group.work, Framework):
-        raise InvalidField("type", "only the job master of a framework job can start workers")
+        raise InvalidField("type", "only the job master of a long-running job can start workers")
     if getattr(command.group.work, "durable", False):
         raise InvalidField("durable", "only the function of a workflow can start steps")
     if command.group.secrets and (job := state.job_of(command.uid)) is not None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
+from tiflow.sched.state.model import FollowUp, Job, JobState, ResultRow, Schedule, job_state
 from tiflow.sched.state.quota import JOB_BYTES, Level, shortage
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key
@@ -82,16 +82,21 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key
     return FollowUp(cause.state, id, uid)
 
 
-def _error(draft: Draft, job: Job) -> str:
-    """Return why a job has failed, with the error of the first task that has failed."""
+def first_failure(draft: Draft, job: Job) -> ResultRow | None:
+    """Return the row of the first task of a job that has failed, also if it fails by this command."""
     state = draft.state
     failed = (
         state.results.of_group(job.uid, one.name, failed_only=True) for one in draft.groups_of(job) if one.failed
     )
     new = ((number, row) for (uid, number), row in draft.results.items() if uid == job.uid and row)
-    rows = chain((found for rows in failed for found in islice(rows, 1)), new)
-    first = min(((number, row) for number, row in rows if row.outcome == "failed"), default=None)
-    of_task = f"task {first[1].group}/{first[1].start}: {first[1].error}" if first else ""
+    rows = dict(chain((found for rows in failed for found in islice(rows, 1)), new))
+    return next((row for _, row in sorted(rows.items()) if row.outcome == "failed"), None)
+
+
+def _error(draft: Draft, job: Job) -> str:
+    """Return why a job has failed, with the error of the first task that has failed."""
+    first = first_failure(draft, job)
+    of_task = f"task {first.group}/{first.start}: {first.error}" if first else ""
     if (job.spec.framework or job.spec.durable) and job.failure:  # it has the error of the job master
         of_task = ""
-    return ": ".join(filter(None, (job.failure, of_task)))[: state.limits.error_chars_max]
+    return ": ".join(filter(None, (job.failure, of_task)))[: draft.state.limits.error_chars_max]

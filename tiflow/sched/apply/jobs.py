@@ -25,7 +25,6 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, JobEventKind
 from tiflow.sched.state.model import (
-    CHUNK_TASKS,
     JOB_TERMINAL,
     Group,
     Job,
@@ -221,7 +220,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     if command.files_stop:
         stop = max(command.index, min(command.files_stop, row.stop))
         missing = bitsets.mask(command.index, stop, row.start) & ~rerun
-        if missing and job.spec.on_lost_result == "rerun":
+        if missing:
             _run_again(draft, job, command.row, missing)
         return
     if rerun & bit:
@@ -234,12 +233,6 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     alive = executor is not None and executor.alive and executor.incarnation == row.incarnation
     if not command.missing and (alive or kept.url or kept.is_blob):
         return  # the result can still be fetched
-    if job.spec.on_lost_result == "fail" and not command.is_retry:
-        unset_succeeded(draft, (job.uid, row.group), command.index)
-        draft.results[command.uid, command.row] = _with_rerun(row, rerun | bit)
-        _log_lost_results(draft, job, row, bit, again=False)
-        _fail_after_loss(draft, job, row, command.index)
-        return
     _run_again(draft, job, command.row, bit)
     if not command.missing and command.others_from >= 0:
         stop = min(job.result_rows, command.others_from + state.limits.rerun_rows_max)
@@ -288,8 +281,11 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
     key = (job.uid, row.group)
     group = draft.group(key)
     assert group is not None, f"row {number} of job {job.id} has no group"
-    draft.results[job.uid, number] = _with_rerun(row, row.rerun_bits | bits)
-    _log_lost_results(draft, job, row, bits, again=True)
+    rerun = (row.rerun_bits | bits).to_bytes((row.stop - row.start + 7) // 8, "little")
+    draft.results[job.uid, number] = replace(row, rerun=rerun)
+    draft.log_attempts(
+        job.uid, runs(bits, row.start), ("result-lost", row.group, row.attempt, row.executor, "", True)
+    )
     for start, stop in runs(bits, row.start):
         for index in range(start, stop):
             unset_succeeded(draft, key, index)
@@ -298,36 +294,6 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
     draft.jobs[job.id] = replace(job, ended_at_ms=0)
     if job.ended_at_ms:
         draft.add_event(job.uid, JobEvent("rerun"))
-
-
-def _log_lost_results(draft: Draft, job: Job, row: ResultRow, bits: int, *, again: bool) -> None:
-    draft.log_attempts(
-        job.uid, list(runs(bits, row.start)), ("result-lost", row.group, row.attempt, row.executor, "", again)
-    )
-
-
-def _fail_after_loss(draft: Draft, job: Job, row: ResultRow, index: int) -> None:
-    """Change a task from succeeded to failed, and fail its job."""
-    key = (job.uid, row.group)
-    error = f"the result of task {index} of group {row.group} was lost (on-lost-result = fail)"
-    chunk, bit = (*key, index // CHUNK_TASKS), 1 << (index % CHUNK_TASKS)
-    ended = draft.chunk(chunk)
-    draft.ended[chunk] = replace(ended, failed=ended.failed | bit)
-    group = draft.state.groups[key]
-    draft.groups[key] = replace(group, succeeded=group.succeeded - 1, failed=group.failed + 1)
-    draft.results[job.uid, job.result_rows] = ResultRow(
-        row.group,
-        index,
-        index + 1,
-        row.attempt,
-        row.executor,
-        row.incarnation,
-        "failed",
-        error=error,
-        ended_at_ms=draft.state.wall_ms,
-    )
-    draft.add_event(job.uid, JobEvent("failures", error))
-    close_job(draft, replace(job, failure=error, result_rows=job.result_rows + 1))
 
 
 def close_job(draft: Draft, job: Job) -> None:
@@ -373,7 +339,3 @@ def find_job(state: Tables, job_id: str, uid: int) -> Job:
         name = f"{job_id} with uid {uid}" if uid else job_id
         raise NotFound(f"job {name} not found; `tiflow job list` lists the jobs of all your projects")
     return job
-
-
-def _with_rerun(row: ResultRow, bits: int) -> ResultRow:
-    return replace(row, rerun=bits.to_bytes((row.stop - row.start + 7) // 8, "little"))

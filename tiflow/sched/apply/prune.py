@@ -1,7 +1,9 @@
 """Moves ended jobs from the replicated state to the archive, and restores the jobs of a lost cluster."""
 
+from bisect import bisect_right
 from collections.abc import Collection
-from itertools import islice
+from itertools import chain, islice
+from operator import itemgetter
 
 from tiflow.errors import AlreadyExists, FailedPrecondition
 from tiflow.sched.apply.jobs import add_job, with_deadlines
@@ -21,8 +23,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.quota import memory_quota
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import DEFAULT_PROJECT, Command, Framework, GroupSpec, JobSpec, Millis, Python
+from tiflow.spec.model import DEFAULT_PROJECT, Millis
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
 ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
@@ -42,27 +43,26 @@ def prunable(
         persisted: The revision of the metadata database, or of the state if there is no database.
         pinned: The uids of jobs that must stay in the state.
     """
-    jobs: list[tuple[int, int]] = []
+    jobs: dict[int, int] = {}  # `mod_revision` by uid
     work = 0
     ended_kept = ENDED_KEPT_MAX
     if any(usage.memory_bytes > memory_quota(state, name) // 16 for name, usage in state.usage.items()):
         ended_kept = 0
     excess = max(len(state.jobs) - JOBS_KEPT_MAX, len(state.finished) - ended_kept)
-    for uid in state.finished:
-        job = state.jobs[state.job_ids[uid]]
+    old = bisect_right(state.finished, wall_ms - retention_ms, key=itemgetter(0))
+    overdue = bisect_right(state.kept, wall_ms, key=itemgetter(0))
+    for _, uid in chain(islice(state.finished, max(old, excess)), islice(state.kept, overdue)):
         if work >= PRUNE_MAX:
             break
-        is_due = wall_ms - job.ended_at_ms >= retention_ms or 0 < job.kept_until_ms <= wall_ms
-        if not is_due and len(jobs) >= excess:
-            continue  # a later job may have a short `keep`, or this job has ended by a clock that was ahead
-        if uid not in pinned:
-            jobs.append((uid, job.mod_revision))
+        if uid not in pinned and uid not in jobs:
+            job = state.jobs[state.job_ids[uid]]
+            jobs[uid] = job.mod_revision
             work += 1 + job.result_rows // ROWS_PER_JOB + len(state.group_names.get(uid, ())) // GROUPS_PER_JOB
             work += len(state.steps.of(uid).steps) // ROWS_PER_JOB
             work += len(state.checkpoints.of(uid).values) // CHECKPOINTS_PER_JOB
     droppable = _droppable_deletions(state, persisted)
     if jobs or droppable or state.unarchiving:
-        return PruneJobs(droppable, tuple(jobs))
+        return PruneJobs(droppable, tuple(jobs.items()))
     return None
 
 
@@ -147,24 +147,6 @@ def _restore_submission(draft: Draft, token: str, job_id: str, uid: int) -> None
     known = draft.submissions.get(client) or draft.state.submissions.get(client)
     if known is None or known.number <= number:
         draft.submissions[client] = Submission(client, number, job_id, uid, draft.state.now_ms)
-
-
-def spec_size(spec: JobSpec) -> int:
-    """Return the approximate size of a spec in bytes: only the fields that can be large."""
-    return sum(map(group_size, all_groups(spec)))
-
-
-def group_size(spec: GroupSpec) -> int:
-    """Return the approximate size of a spec in bytes: only the fields that can be large."""
-    size = sum(map(len, spec.items)) + sum(len(name) + len(value) for name, value in spec.env.items())
-    match spec.work:
-        case Command(argv):
-            size += sum(map(len, argv))
-        case Python(functions=functions, main=main, code=code, initializer=initializer):
-            size += sum(map(len, functions)) + len(main) + len(code) + len(initializer)
-        case Framework(config=config):
-            size += len(config)
-    return size
 
 
 def archive_of(state: Tables, job: Job) -> Tables:

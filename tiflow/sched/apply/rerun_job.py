@@ -46,7 +46,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         return _start_waiting(draft, job, groups, command)
     _check_ended(job, groups, command, state.limits.retried_failures_max)
     check_job_fits(state, job.spec)
-    job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, retries=0, follow_up=None)
+    job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, follow_up=None)
     job = with_deadlines(job, state.now_ms)
     again = 0
     is_partial = command.tasks or any(one.failed and command.group not in ("", one.name) for one in groups)

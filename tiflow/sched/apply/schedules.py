@@ -48,6 +48,9 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     ):
         raise ResourceExhausted(f"project {project} can have at most {most} schedules; delete some")
     check_quota(state, project, Need(more_bytes), Level.SUBMITTED)
+    paused = command.paused
+    if paused is None:
+        paused = known is not None and known.paused
     schedule = Schedule(
         command.name,
         state.revision,
@@ -59,7 +62,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         command.missed,
         command.next_at_ms,
         created_at_ms=state.wall_ms,
-        paused=command.paused,
+        paused=paused,
         runs=command.runs,
         mod_revision=state.revision,
         spec_bytes=command.spec_bytes,
@@ -69,7 +72,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
         names = ("created_at_ms", "last_at_ms", "outcome", "runs", "archived_runs", "follow_up")
         kept = {name: getattr(known, name) for name in names}
-        is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, command.paused)
+        is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, paused)
         schedule = replace(schedule, handled_ms=handled_ms, **kept)
         if is_same:
             schedule = replace(schedule, next_at_ms=known.next_at_ms, handled_ms=known.handled_ms)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.apply.executor_exclusion import record_failed_start, record_success
 from tiflow.sched.state import bitsets
-from tiflow.sched.state.bitsets import lowest, runs
+from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -266,7 +266,7 @@ def _collect_bits(bits_of: Callable[[int], int], start: int, stop: int) -> int:
 
 def fresh_runs(state: Tables, group: Group) -> Iterator[tuple[int, int]]:
     """Yield the ranges [start, stop) of tasks of a group that were neither placed nor revoked."""
-    if not group.revoked:
+    if not group.revoked and group.cursor < group.count:
         yield group.cursor, group.count
         return
     key = (group.uid, group.name)
@@ -443,22 +443,18 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
         return
     healthy = 0 < (spec.retry.backoff_reset_s or 0) * 1_000 <= event.run_ms
     failures = 1 if healthy else placement.failures + 1
-    again = bits
-    if group.closed or not spec.retry.allows_retry(failures) or _is_final(spec, event):
-        again = 0
-    elif job.spec.retries_max is not None:
-        again = lowest(bits, job.spec.retries_max - job.retries)
-        draft.jobs[job.id] = replace(job, retries=job.retries + again.bit_count())
     if event.step and group.name == MASTER_GROUP:
         crash = Crash(event.step, error[: draft.state.limits.error_chars_max])
         draft.groups[group.uid, group.name] = replace(draft.groups[group.uid, group.name], crash=crash)
-    if again:
-        _log_attempts(draft, placement, again, "failed", error, again=True)
+    if not bits:
+        return
+    if group.closed or not spec.retry.allows_retry(failures) or _is_final(spec, event):
+        _log_attempts(draft, placement, bits, "failed", error)
+        _fail(draft, placement, bits, error, event)
+    else:
+        _log_attempts(draft, placement, bits, "failed", error, again=True)
         wait_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, failures)
-        _add_retries(draft, placement, again, draft.state.now_ms + wait_ms, failures, placement.lost_on)
-    if again != bits:
-        _log_attempts(draft, placement, bits & ~again, "failed", error)
-        _fail(draft, placement, bits & ~again, error, event)
+        _add_retries(draft, placement, bits, draft.state.now_ms + wait_ms, failures, placement.lost_on)
 
 
 def _is_free_fault(draft: Draft, placement: Placement, spec: GroupSpec, event: TaskEvent) -> bool:

@@ -154,7 +154,7 @@ def _explain(
     if obstacle is not None:
         cause, text, waits_for = obstacle
     elif candidates:
-        cause, waits_for = "placement", "placement"
+        cause, waits_for = "placement", "an executor to start it"
         text = f"{len(candidates)} of {len(alive)} executors have room; they are about to be placed"
     else:
         cause, waits_for = "executors", _missing(filters, len(alive))
@@ -249,6 +249,10 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     if 0 < project.slots_max <= state.usage_of(project.name).running:
         text = f"project {project.name} has reached its quota of {project.slots_max} slots"
         return _Obstacle("quota", text, f"project quota ({project.slots_max} slots)")
+    most = state.spec_of(group).concurrency
+    if 0 < most <= group.running:
+        text = f"concurrency = {most} lets no more of them run at the same time"
+        return _Obstacle("concurrency", text, f"a running task to end (concurrency = {most})")
     if not group.fresh:
         retries = state.retries.get((group.uid, group.name), {})
         wait_ms = min((row.due_at_ms for row in retries.values()), default=0) - now_ms

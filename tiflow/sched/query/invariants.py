@@ -66,7 +66,6 @@ def _check_job(state: State, job: Job) -> None:
         _check_steps(state, job)
     elif not job.closed:
         assert not decide(job, groups), f"{job.id}: a group is held, but its dependencies have ended"
-    assert job.retries <= (job.spec.retries_max or 0), job
     assert not job.done or (not job.spec.is_pool and state.groups[job.uid, MASTER_GROUP].succeeded == 1), job
     assert not job.done or not (job.cancel_requested or job.failure), job
     if job.spec.framework and not job.closed:
@@ -262,6 +261,8 @@ def _check_indexes(state: State) -> None:
         "waiting",
         "closing",
         "fires",
+        "finished",
+        "kept",
         "usage",
         "queues",
         "lost",
@@ -271,7 +272,6 @@ def _check_indexes(state: State) -> None:
     for job_uid, names in state.group_names.items():
         assert list(names) == list(fresh.group_names[job_uid]), job_uid
     assert state.group_names.keys() == fresh.group_names.keys()
-    assert list(state.finished) == list(fresh.finished)
     assert list(state.framework) == list(fresh.framework)
     for uid, ids in state.on_executor.items():
         assert list(ids) == list(fresh.on_executor[uid]), uid

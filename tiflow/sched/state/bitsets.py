@@ -29,17 +29,6 @@ def runs(bits: int, start: int) -> Iterator[tuple[int, int]]:
         start += length
 
 
-def lowest(bits: int, count: int) -> int:
-    """Return the `count` lowest of the set bits."""
-    if bits.bit_count() <= count:
-        return bits
-    kept = 0
-    for _ in range(count):
-        kept |= bits & -bits
-        bits &= bits - 1
-    return kept
-
-
 def to_bytes(bits: int) -> bytes:
     """Encode a bit set, which may be larger than the integers of msgpack."""
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")

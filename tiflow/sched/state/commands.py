@@ -176,8 +176,7 @@ class TaskEvents(Record, frozen=True, tag=7):
 
 
 class RerunLost(Record, frozen=True, tag=8):
-    """Handle the loss of a result whose executor is gone: the task runs again, or it fails together with its job,
-    depending on `on_lost_result` of the job. Idempotent by `row`, the number of the result row. Ignored while that
+    """Run a task again whose result is lost. Idempotent by `row`, the number of the result row. Ignored while that
     incarnation of the executor is alive or the result is in a shared store, unless it is `missing` there.
     Ignored for a job that has ended, unless it `is_retry`."""
 
@@ -264,7 +263,7 @@ class PutSchedule(Record, frozen=True, tag=15):
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))]
     missed: Annotated[str, OneOf(("skip", "run-once"))]
     next_at_ms: Annotated[Millis, Between(0, 1 << 53)]
-    paused: bool = False
+    paused: bool | None = None  #: None: as in the schedule that it replaces; a new schedule is active
     spec_bytes: int = 0
     replaces: bool = False  #: whether an existing schedule is changed instead; it keeps its runs
     #: ascending uids of the active runs of a deleted schedule with this name, which a new one takes over

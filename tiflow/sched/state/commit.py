@@ -148,9 +148,12 @@ class State(Tables):
                 share_parts(job.spec)
         else:
             self._charge(job.spec.project, quota.job_bytes(job) - quota.job_bytes(old))
-        self.finished.pop(job.uid, None)
+        if old is not None and old.ended_at_ms:
+            self._unindex_end(old)
         if job.ended_at_ms:
-            self.finished[job.uid] = None
+            insort(self.finished, (job.ended_at_ms, job.uid))
+            if job.kept_until_ms:
+                insort(self.kept, (job.kept_until_ms, job.uid))
             self.framework.pop(job.uid, None)
         elif job.spec.framework and job.uid not in self.framework:  # it is new, or runs again
             self.framework[job.uid] = None
@@ -160,6 +163,11 @@ class State(Tables):
         for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms):
             if at_ms and (old is None or at_ms not in _deadlines(old)):
                 heappush(self.deadlines, (at_ms, job.uid))
+
+    def _unindex_end(self, job: Job) -> None:
+        del self.finished[bisect_left(self.finished, (job.ended_at_ms, job.uid))]
+        if job.kept_until_ms:
+            del self.kept[bisect_left(self.kept, (job.kept_until_ms, job.uid))]
 
     def _index_state(self, job: Job) -> None:
         groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
@@ -493,7 +501,8 @@ class State(Tables):
         self._charge_job(job.uid, self.steps.remove(job.uid) - quota.job_bytes(self.jobs[job.id]))
         del self.jobs[job.id], self.job_ids[job.uid]
         self._summarize(job, None)
-        self.finished.pop(job.uid, None)
+        if job.ended_at_ms:
+            self._unindex_end(job)
         self._write_row("attempt_logs", job.uid, None)
 
     def _note_deletion(self, job_id: str, uid: int) -> None:
@@ -517,7 +526,8 @@ class State(Tables):
         self.job_ids = dict(sorted((job.uid, job.id) for job in self.jobs.values()))
         for key, group in self.groups.items():
             self._index_group(key, group)
-        self.finished = {job.uid: None for job in self.jobs.values() if job.ended_at_ms}
+        self.finished = sorted((job.ended_at_ms, job.uid) for job in self.jobs.values() if job.ended_at_ms)
+        self.kept = sorted((job.kept_until_ms, job.uid) for job in self.jobs.values() if job.kept_until_ms)
         in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]
         self.framework = {job.uid: None for job in in_order if job.spec.framework and not job.ended_at_ms}
         for executor in self.executors.values():

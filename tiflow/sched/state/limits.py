@@ -18,7 +18,6 @@ class ClusterLimits(Record, frozen=True):
     stalled_max: int = 16  #: see `quota.why_held_back`
 
     submit_window_ms: int = 24 * 3_600_000  #: a submission with an older token is rejected
-    clock_slack_ms: int = 3_600_000  #: how far the clock of a client, which stamps tokens, may be ahead
     deleted_max: int = 100_000  #: notes of deleted jobs; the oldest are dropped first
     clients_max: int = 50_000  #: whose last submission is stored; the oldest are dropped first
     archived_ids_max: int = 50_000  #: see `ArchivedJobs.uids`

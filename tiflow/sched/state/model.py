@@ -92,7 +92,7 @@ TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
         {TaskState.RUNNING, TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}
     ),
     TaskState.RUNNING: frozenset({TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}),
-    TaskState.SUCCEEDED: frozenset({TaskState.WAITING, TaskState.FAILED}),  # its result was lost with its executor
+    TaskState.SUCCEEDED: frozenset({TaskState.WAITING}),  # its result was lost with its executor
     TaskState.FAILED: frozenset({TaskState.WAITING}),  # its job is retried
     TaskState.CANCELED: frozenset({TaskState.WAITING}),
     TaskState.SKIPPED: frozenset({TaskState.WAITING}),
@@ -127,7 +127,6 @@ class Job(Record, frozen=True):
     mod_revision: int = 0
     paused: bool = False  #: whether no tasks are placed; always False when the job has ended
     failure: str = ""  #: why the job failed before all its tasks had ended; "": it did not
-    retries: int = 0  #: used part of `spec.retries_max`; not counted if that is not set
     deadline_at_ms: Millis = 0  #: log time at which the job fails; 0: never, or it has ended
     queue_deadline_at_ms: Millis = 0  #: log time at which it fails if no task was placed; 0: never, or one was
     sealed: bool = False  #: whether an open job accepts no more groups

@@ -235,7 +235,8 @@ class Tables(StateSchema):
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
         self.schedule_of: dict[int, str] = {}  #: name of the schedule, by uid of a run
         self.with_client: dict[int, None] = {}  #: uids of the jobs that have a `client_ttl_ms`, in any order
-        self.finished: dict[int, None] = {}  #: uids of ended jobs, in order of their end
+        self.finished: list[tuple[Millis, int]] = []  #: sorted (ended_at_ms, uid) of the ended jobs
+        self.kept: list[tuple[Millis, int]] = []  #: sorted (kept_until_ms, uid) of the ended jobs with a `keep`
         self.framework: dict[int, None] = {}  #: uids of framework jobs that have not ended, in order of submission
         self.names: dict[str, str] = {}  #: uid of the alive executor with this name
         self.dead: dict[str, None] = {}  #: uids of executors that are not alive, in order of their end
