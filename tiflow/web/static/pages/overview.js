@@ -39,15 +39,13 @@ function Reason({ kind, reason, explanation, error }) {
 function Problem({ kind, name, state, reason, explanation, at_ms }) {
   const hasErrors = state.startsWith("fail");
   const answer = useData(hasErrors && pathOf("jobs", name, "errors"), state === "failing" ? { everyMs: 5000 } : {});
-  const first = answer.data?.errors[0];
-  const error = first && !reason.endsWith(first.message) ? first : undefined;
   const verb = kind === "job" ? "Explain" : "Inspect";
   const tab = hasErrors ? "errors" : "";
   const lists = { schedule: href("schedules", "", { q: name }), data: href("projects") };
   const target = lists[kind] ?? href(`${kind}s`, name, { tab });
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${name} />
-    <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${error} />
+    <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
     <a href=${target}>${hasErrors ? "Errors" : verb}<${Icon} name="next" /></a>
   </li>`;
