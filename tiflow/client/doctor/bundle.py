@@ -69,7 +69,7 @@ def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding,
         return
     no_leader = TiflowError(facts.leader_error)
     yield "raft-status.json", facts.masters
-    yield "overview.json", facts.cluster or no_leader
+    yield "overview.json", _without_task_output(facts.cluster or no_leader)
     yield "executors.json", no_leader if facts.executors is None else facts.executors
     yield "machines.json", {"masters": facts.master_hosts, "executors": facts.executor_hosts}
 
