@@ -20,6 +20,7 @@ import pytest
 import tiflow
 from tests.support.calls import steps_of
 from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.support.work import durable
 from tests.support.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, replay, run, same, wait_for
 
 LONG_S = 60 * SLOWDOWN
@@ -431,6 +432,44 @@ def test_a_retry_after_a_refund_repeats_no_failure_that_the_job_has_not_seen(log
     assert names(log) == ["charge"]
 
 
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("helper", [durable.cached, durable.remembered, durable.through_cached_task])
+def test_the_cached_value_of_a_step_reaches_neither_a_replay_nor_the_next_job(log: Path, helper):
+    def job(waits):
+        return helper(log), waits and tiflow.signal("go").result(), helper(log)
+
+    waiting = run.start(job, True)
+    suspended(waiting, "signal go")
+    waiting.signal("go")
+    first, _, again = waiting.result(timeout=LONG_S)
+
+    assert first == again != result(job, False)[0]
+    assert names(log) == ["step"] * 2
+
+
+@pytest.mark.tier(2)
+def test_the_steps_of_an_isolated_workflow_have_new_processes():
+    pid = tiflow.task(os.getpid)
+    job = run.options(isolated=True).start(lambda: [pid(), pid(), pid.submit().result(), pid.submit().result()])
+
+    assert len(set(job.result(timeout=LONG_S))) == 4
+
+
+@pytest.mark.tier(2)
+def test_a_step_can_only_name_the_directory_of_its_workflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "own").touch()
+    monkeypatch.chdir(tmp_path)
+    listed = tiflow.task(os.listdir)
+
+    @tiflow.workflow(working_dir=".", env={"PYTHONPATH": str(REPOSITORY)})
+    def job():
+        return listed.options(working_dir=".")(), str(listed.options(working_dir="other").submit().exception())
+
+    files, error = job.start().result(timeout=LONG_S)
+    assert files == ["own"]
+    assert error.startswith('working_dir = "other"')
+
+
 def test_a_job_that_defines_a_class_is_refused():
     def job():
         class Declined(Exception):
@@ -458,8 +497,10 @@ def in_a_thread():
         (lambda: tiflow.connect().executor().submit(abs, 1), "a workflow cannot use"),
         (lambda: tiflow.task(lambda: os._exit(3))(), "exit code 3"),
         (lambda: tiflow.sleep("soon"), 'duration = "soon": is not a duration'),
+        (lambda: run.options(project="other").submit(int).result(), 'project = "other": a child belongs'),
+        (lambda: run.options(inputs=["*.csv"]).submit(int).result(), "inputs = .*only get the files"),
     ],
-    ids=["thread", "wait", "signal", "pickle", "secret", "start", "put", "executor", "crash", "duration"],
+    ids=["thread", "wait", "signal", "pickle", "secret", "start", "put", "executor", "crash", "duration", "project", "inputs"],
 )
 def test_a_mistake_in_a_job_is_named(function, message: str):
     with pytest.raises(Exception, match=message):
@@ -493,6 +534,14 @@ def walk(point, depth):
     return walk.submit(point, depth - 1) if depth else point
 
 @tiflow.task
+def unnamed():
+    return len(PADDING)
+
+@tiflow.workflow
+def run(task):
+    return task.submit()
+
+@tiflow.task
 def refuse():
     raise smtplib.SMTPSenderRefused(550, *[wsgiref.util.guess_scheme({{}}) for _ in range(2)])
 
@@ -500,6 +549,7 @@ with tiflow.connect():
     error = refuse.submit().exception()
     assert (error.args, error.errno) == ((550, "http", "http"), None), error
     assert [walk.start(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2
+    assert run.start(unnamed).result() == len(PADDING)
 """
 
 

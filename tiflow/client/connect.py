@@ -47,7 +47,7 @@ def connect(
     Without `address` and `context`, this uses the first of: the cluster that the current connection has named or
     started, the configured cluster (TIFLOW_MASTER_ADDRS or a context), a running `tiflow dev`, and a new cluster on
     this machine. The connection lasts until the end of its `with` block, until `Client.close`, or until the end of
-    the program. It also works in forked children.
+    the program or task. It also works in forked children.
 
     Example::
 
@@ -82,7 +82,7 @@ def connect(
         named["context"] = context
     if local and named:
         raise InvalidArgument(f"local = True: starts a new cluster, so leave out {' and '.join(named)}")
-    outer = current_connection()
+    outer = current_connection(is_for_call=False)
     if outer is not None and address is None and context is None and not local:
         inherited = outer._named
         if token or cert_path:  # the new identity replaces the whole old one
@@ -103,6 +103,7 @@ def connect(
         client._local = cluster
         client._close_at_exit()
     client._make_current()
+    _close_with_task(client)
     return client
 
 
@@ -134,9 +135,15 @@ def current_client() -> Client:
         if earlier != task or client is not None:
             _automatic.pop(earlier, None)
     client = _automatic.setdefault(task, Client())  # the first thread wins
-    if running.group is not None:  # a task ends like a script: it waits for its calls, unless it has failed
-        running.at_end_of_task.push(lambda _kind, error, _trace: client._close_after(error))
+    _close_with_task(client)
     return client
+
+
+def _close_with_task(client: Client) -> None:
+    """A task ends like a script: it waits for its calls, unless it has failed. A client that a module or `setup` has
+    connected lasts as long as the worker process."""
+    if running.group is not None and not running.is_importing:
+        running.at_end_of_task.push(lambda _kind, error, _trace: client._close_after(error))
 
 
 def put(value: T, *, project: str = "") -> Ref[T]:

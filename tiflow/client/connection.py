@@ -1,8 +1,9 @@
 """The connection of a `Client`: its settings, its lifetime, and which connection is the current one.
 
 `connect` and `with` put a connection on top of the stack of their thread or coroutine. A thread or coroutine that has
-no connection borrows one from the main thread. A forked child keeps all connections, but the calls, the stored values
-and the local cluster of its parent still belong to the parent.
+no connection borrows one from the main thread, unless that one may have the credentials of another user (`_lend`). A
+forked child keeps all connections, but the calls, the stored values and the local cluster of its parent still belong
+to the parent.
 """
 
 import atexit
@@ -50,12 +51,14 @@ class _Entry(NamedTuple):
     connection: "Connection"
     is_block: bool  #: whether a `with` block has added it
     is_of_coroutine: bool
+    older_threads: "weakref.WeakSet[threading.Thread]"  #: if the block has credentials: threads that it did not start
 
 
 _own_stack: ContextVar[tuple[_Entry, ...]] = ContextVar("connections", default=())
 _main_stack: list[_Entry] = []  #: the entries of the main thread and of all its coroutines
 _open: "weakref.WeakKeyDictionary[Connection, None]" = weakref.WeakKeyDictionary()  #: oldest first
 _to_close: dict["Connection", None] = {}  #: connections with calls or a local cluster, which the exit waits for
+_identities: set[object] = set()  #: the first two different credentials that this process has connected with
 
 
 class Connection:
@@ -84,6 +87,9 @@ class Connection:
         if address is not None and not addresses:
             raise InvalidArgument("address is empty; write at least one address, for example 127.0.0.1:10240")
         name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
+        #: the credentials that the caller has chosen; () if they are the configured ones
+        self._identity = (token, cert_path, context) if token or cert_path or context else ()
+        self._has_rival = False  #: whether this process had used other credentials before these became current
         self.context = name  #: name of the context in use; "": none
         #: the current project, from TIFLOW_PROJECT or the context; "": that of the token, or else `default`
         self.project = chosen.project
@@ -215,7 +221,14 @@ class Connection:
                 self._close(cancels_calls=True, cancels_jobs=False)
 
     def _make_current(self, *, is_block: bool = False) -> None:
-        entry = _Entry(self, is_block, _is_in_coroutine())
+        entry = _Entry(self, is_block, _is_in_coroutine(), weakref.WeakSet())
+        if self._identity:
+            if len(_identities) < 2:
+                _identities.add(self._identity)
+            if self not in _open:
+                self._has_rival = len(_identities) > 1
+            if is_block:
+                entry.older_threads.update(threading.enumerate())
         _open[self] = None
         _own_stack.set(_pushed(_own_stack.get(), entry))
         if threading.current_thread() is threading.main_thread():
@@ -314,29 +327,55 @@ def _popped(stack: Sequence[_Entry], connection: Connection) -> tuple[_Entry, ..
     return tuple(stack)
 
 
-def current_connection() -> Connection | None:
+def current_connection(*, is_for_call: bool = True) -> Connection | None:
     """Return the newest open connection of this thread or coroutine, or else of the main thread.
 
-    A coroutine does not borrow from the `with` block of another coroutine, which may end at any time.
+    A coroutine does not borrow from the `with` block of another coroutine, which may end at any time. Unless
+    `is_for_call` is set, a connection that cannot be borrowed is skipped instead of refused.
+
+    Raises:
+        FailedPrecondition: The connection of the main thread may belong to another user.
     """
     for entry in reversed(_own_stack.get()):
         if _is_usable(entry.connection):
             return entry.connection
     is_in_coroutine = _is_in_coroutine() or serves_coroutine.get()
     for entry in reversed(_main_stack.copy()):
-        is_private = entry.is_block and entry.is_of_coroutine and is_in_coroutine
-        if _is_usable(entry.connection) and not is_private:
-            return entry.connection
+        is_of_request = entry.is_block and entry.is_of_coroutine
+        if not _is_usable(entry.connection) or (is_of_request and is_in_coroutine):
+            continue
+        is_unrelated = is_of_request or threading.current_thread() in entry.older_threads
+        try:
+            return _lend(entry.connection, is_unrelated=is_unrelated)
+        except FailedPrecondition:
+            if is_for_call:
+                raise
     return None
 
 
 def oldest_connection() -> Connection | None:
-    """Return the oldest open connection of any thread or coroutine."""
+    """Return the oldest open connection of any thread or coroutine. Raises as `current_connection`."""
     for reference in _open.keyrefs():
         connection = reference()
         if connection is not None and _is_usable(connection):
-            return connection
+            return _lend(connection, is_unrelated=connection._blocks > 0)
     return None
+
+
+def _lend(connection: Connection, *, is_unrelated: bool) -> Connection:
+    """Return a connection for a thread or coroutine that has none, or raise FailedPrecondition.
+
+    A server connects with the credentials of each request, and nothing tells for which request a thread works. So
+    chosen credentials are lent only if they are the first of this process. `is_unrelated`: whether they belong to a
+    `with` block that may have nothing to do with the caller.
+    """
+    if connection._identity and (connection._has_rival or is_unrelated):
+        raise FailedPrecondition(
+            "this thread or coroutine has no connection, and the open one has a token, certificate or context that "
+            "may belong to another user; write `with client:` or `with tiflow.connect(...):` around this call, or "
+            "run it with asyncio.to_thread"
+        )
+    return connection
 
 
 def _is_usable(connection: Connection) -> bool:

@@ -82,7 +82,6 @@ def python_work(
     items: Iterable[Any],
     path: Sequence[str] | None,
     upload: Upload,
-    dump_main: Callable[[Python], bytes] = lambda work: pickler.dump_main(),
 ) -> tuple[Python, tuple[bytes, ...], tuple[Attachment, ...]]:
     """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for futures
     among them.
@@ -121,7 +120,7 @@ def python_work(
                 f"items: must be at most {TASKS_PER_JOB_MAX}; let a task do several, or use more jobs"
             )
     if by_value:
-        work = replace(work, main=dump_main(work), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+        work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     return work, tuple(blocks), attachments.result()
 
 

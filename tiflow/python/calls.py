@@ -121,9 +121,9 @@ def goes_by_name(function: object) -> bool:
     """Whether a function is pickled by name, so that all of its pickles are equal.
 
     This applies to plain functions of modules that can be imported. Methods, partials, closures and callable objects
-    have a state.
+    have a state, and a function such as `pickle.load` travels with the definitions of the script.
     """
-    return isinstance(function, _FUNCTIONS) and has_name(function)
+    return isinstance(function, _FUNCTIONS) and has_name(function) and not pickler.is_unpickler(function)
 
 
 def has_name(function: object) -> bool:

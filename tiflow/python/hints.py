@@ -13,7 +13,6 @@ from tiflow.python import running
 from tiflow.spec.model import GroupSpec
 from tiflow.spec.packages import describe
 
-NAMED_MAX = 5  #: packages in one remedy
 _NOTE = "tiflow: "
 
 
@@ -36,10 +35,10 @@ def for_load(error: BaseException) -> str:
 
 
 def _for_module(name: str, group: GroupSpec) -> str:
-    if name.partition(".")[0] in sys.stdlib_module_names:
+    top = name.partition(".")[0]
+    if top in sys.stdlib_module_names:
         return ""
-    if _has_package(name):
-        found = _pins([name])
+    if top in sys.modules and (found := _installed_package(top)):
         return f"the executor has {found}, which lacks {name!r}; name another version in `packages`"
     if group.packages is None:
         package = "name its package in `packages`"
@@ -66,40 +65,16 @@ def _for_file(path: str, group: GroupSpec) -> str:
     return remedy
 
 
-def _pins(modules: list[str]) -> str:
-    names = dict.fromkeys(name for module in modules for name in _packages_of(module))
-    return ", ".join(f"{name}=={_version(name)}" for name in list(names)[:NAMED_MAX])
+@cache  # it reads the metadata of all packages
+def _installed_package(top: str) -> str:
+    """Return NAME==VERSION of the installed package from which a top-level module was imported, or ""."""
+    from importlib.metadata import packages_distributions, version
 
-
-def _has_package(module: str) -> bool:
-    """Whether the top of a module was imported from an installed package. Namespaces belong to many packages."""
-    return bool(getattr(sys.modules.get(module.partition(".")[0]), "__file__", None) and _packages_of(module))
-
-
-def _packages_of(module: str) -> list[str]:
-    top = module.partition(".")[0]
+    # A namespace has no file, and belongs to many packages. The metadata of an installed project says nothing about
+    # its copy in `working_dir`.
     file = getattr(sys.modules.get(top), "__file__", None) or ""
-    # the metadata of an installed project says nothing about its copy in `working_dir`
-    if top in ("tiflow", "cloudpickle", "msgspec") or not re.search("/(site|dist)-packages/", file):
-        return []
-    return _installed().get(top, [])
-
-
-@cache
-def _installed() -> dict[str, list[str]]:
-    """Return the names of packages by module. This reads the metadata of all of them."""
-    from importlib.metadata import packages_distributions
-
-    try:
-        return {module: list(filter(None, names)) for module, names in packages_distributions().items()}
-    except Exception:  # noqa: BLE001  broken metadata must not hide the error
-        return {}
-
-
-def _version(name: str) -> str:
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        return version(name)
-    except PackageNotFoundError:
-        return ""
+    if top not in ("tiflow", "cloudpickle", "msgspec") and re.search("/(site|dist)-packages/", file):
+        with suppress(Exception):  # broken metadata must not hide the error
+            name = packages_distributions()[top][0]
+            return f"{name}=={version(name)}"
+    return ""

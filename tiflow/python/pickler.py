@@ -8,7 +8,6 @@ import os
 import pickle
 import re
 import sys
-import zlib
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
@@ -34,6 +33,10 @@ SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in 
 DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
 
 _LOOK_UP = frozenset({"eval", "exec", "globals"})  #: builtins that find a global by a name in a string
+_MAIN_LOOK_UP = _LOOK_UP | {"__main__", "modules"}
+#: modules and functions that load pickles, which may name any definition of the script
+_UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch", "pandas"})
+_LOADS = frozenset({"load", "loads", "Unpickler", "read_pickle"})
 _ARGV = frozenset({"argv", "parse_args", "parse_known_args"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
@@ -60,6 +63,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._classes: list[type] = []  #: all that were pickled, also by name
         self._names: set[str] = set()  #: the variables and attributes that functions of the script use
         self._quoted: set[str] = set()  #: the names that these functions look up, as in `eval("LIMIT * 2")`
+        self._has_unpickler = False  #: see `is_unpickler`
         self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
         self.generators: list[object] = []  #: of random numbers, that were copied
@@ -95,12 +99,23 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self._quoted |= _annotation_names(owner)
         if self._quoted:
             named = self._main.keys() & self._quoted - self.used.keys()
-            self.dump(_OtherGlobals({name: self._main[name] for name in sorted(named)}))
+            self.dump(_OtherGlobals({name: self._main[name] for name in sorted(named)}, BoundedPickler))
+        # The strings in the script's code may be private, so only a call that can look up any name gets all of it.
+        if self._quoted & _MAIN_LOOK_UP or self._loads_pickles():
+            others = {name: one for name, one in self._main.copy().items() if name not in self.used}
+            self.dump(_OtherGlobals({name: one for name, one in others.items() if _is_definition(one)}, _CodePickler))
         if self._names & _ARGV:
             self.dump(_Argv())
 
+    def _loads_pickles(self) -> bool:
+        """Whether the pickled code names a function such as `pickle.load`, also through an alias of its module."""
+        modules = {value.__name__ for value in self.used.values() if type(value) is ModuleType}
+        return self._has_unpickler or bool(self._names & _LOADS and (self._names | modules) & _UNPICKLERS)
+
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
+        if kind in (FunctionType, BuiltinFunctionType) and is_unpickler(obj):
+            self._has_unpickler = True
         if kind is FunctionType:
             return self._reduce_function(obj)
         if issubclass(kind, type):
@@ -176,6 +191,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return any(obj is value for owner in self._owners for value in owner.values())
 
 
+def is_unpickler(function: Any) -> bool:
+    """Whether a function is one like `pickle.load`, whose calls need the definitions of the script."""
+    return function.__name__ in _LOADS and str(function.__module__).partition(".")[0] in _UNPICKLERS
+
+
 def _is_constant(kind: type) -> bool:
     return kind in _CONSTANT or issubclass(kind, type | Function) or kind.__module__.startswith("numpy.dtype")
 
@@ -241,7 +261,7 @@ class Probe(Pickler):
         super().__init__(_BoundedFile(file := io.BytesIO(), bytes_max))
         self._is_whole, self._searches_left = True, SENTINELS_MAX
         self.dump(value)
-        self.pickled = file.getvalue() if self._is_whole else None
+        self.pickled = file.getvalue() if self._is_whole and not self._has_unpickler else None
 
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
         if not _is_by_value(reduced):
@@ -350,9 +370,9 @@ def describe_problem_globals(value: object) -> list[str]:
 
 
 def dump_main() -> bytes:
-    """Pickle the name of the script and the code of its current definitions, for `script.enter`."""
+    """Pickle the name and the package of the script, for `script.enter`."""
     package = getattr(sys.modules["__main__"], "__package__", None) or ""
-    return msgpack.encode(script.Origin(_argv()[:1], _define(), package))
+    return msgpack.encode(script.Origin(_argv()[:1], package))
 
 
 def _argv() -> list[bytes]:
@@ -369,29 +389,8 @@ class _Argv:
         return script.set_argv, (argv,)
 
 
-def _define() -> bytes:
-    main = sys.modules["__main__"]
-    if isinstance(main, script.Main):
-        return script.definitions  # a worker process whose call submits other calls
-    return _dump_definitions({name: value for name, value in dict(vars(main)).items() if _is_definition(value)})
-
-
 def _is_definition(value: object) -> bool:
     return issubclass(type(value), script.DEFINED) and getattr(value, "__module__", "") in MAIN_NAMES
-
-
-def _dump_definitions(named: dict[str, Any]) -> bytes:
-    """Pickle the definitions that consist only of code, as many as fit."""
-    size, fitting = 0, {}
-    for name, value in named.items():
-        with suppress(Exception):  # whatever a __reduce__ raises
-            added = len(_dump_bounded(value, _CodePickler))
-            if size + added <= DEFINITIONS_BYTES_MAX:
-                size += added
-                fitting[name] = value
-    with suppress(Exception):  # another thread may change them at the same time
-        return zlib.compress(_dump_bounded(fitting, _CodePickler), 1) if fitting else b""
-    return b""
 
 
 class _CodePickler(BoundedPickler):
@@ -421,25 +420,21 @@ def _is_code(value: object) -> bool:
     return issubclass(kind, (*script.DEFINED, BuiltinFunctionType, ModuleType)) or hasattr(kind, "__get__")
 
 
-class _OtherGlobals(dict[str, Any]):
-    """Globals that a function names in strings. They are sent if they are small and can be pickled."""
+class _OtherGlobals:
+    """Globals that a function may look up by name. They are sent if they are small and `kind` can pickle them."""
+
+    def __init__(self, values: Mapping[str, Any], kind: type[BoundedPickler]) -> None:
+        self._values, self._kind = values, kind
 
     def __reduce__(self) -> reducers.Reduced:
         size, data = 0, {}
-        for name, value in self.items():
+        for name, value in self._values.items():
             if not name.startswith("__"):
-                with suppress(Exception):
-                    pickled = _dump_bounded(value)
-                    if size + len(pickled) <= DEFINITIONS_BYTES_MAX:
-                        size += len(pickled)
-                        data[name] = pickled
+                with suppress(Exception), io.BytesIO() as file:  # whatever a __reduce__ raises
+                    self._kind(file, DEFINITIONS_BYTES_MAX - size).dump(value)
+                    data[name] = file.getvalue()
+                    size += file.tell()
         return script.add_globals, (data,)
-
-
-def _dump_bounded(value: object, kind: type[BoundedPickler] = BoundedPickler) -> bytes:
-    with io.BytesIO() as file:
-        kind(file, DEFINITIONS_BYTES_MAX).dump(value)
-        return file.getvalue()
 
 
 # ---- processes that a call starts
@@ -457,6 +452,6 @@ def _reduce_for_child(_pickler: ForkingPickler, obj: Any) -> Any:
 
 
 def _load_in_child(pickled: bytes) -> Any:
-    script.set_definitions(script.definitions)
+    script.replace_main()
     send_to_children()
     return pickle.loads(pickled)

@@ -1,7 +1,7 @@
 """Calls a user's function in a worker process."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from contextvars import Context, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -31,6 +31,9 @@ class Process(Protocol):
     def mark_step(self, number: int) -> None:
         """Charge this step if the process dies from now on. With 0, the workflow itself is charged."""
 
+    def retire(self) -> None:
+        """Run no further task in this process."""
+
     def leave(self, error: str = "") -> Never:
         """Raise `Leaving`. Whatever the function does next, the task continues in another attempt or, with an error,
         has failed. If the task was stopped, or the function does not end soon, the process exits instead."""
@@ -47,6 +50,8 @@ class Attempt(NamedTuple):
     project: str = ""
     blob_dir: str = ""
     mask: Callable[[str], str] | None = None  #: hides secrets in a text
+    #: the globals of the script that come with the code of the job, so that each of its processes has them
+    definitions: Mapping[str, object] = {}
 
 
 class CurrentAttempt(NamedTuple):

@@ -13,7 +13,6 @@ import os
 import pickle
 import sys
 import threading
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
@@ -38,14 +37,13 @@ class Origin(Struct, array_like=True):
     """The process of a client."""
 
     argv: list[bytes]
-    definitions: bytes  #: a compressed pickle of its functions and classes
     package: str = ""  #: that of its script, with `python -m`
 
 
 class Main(ModuleType):
     """The `__main__` module of a worker process.
 
-    It contains the definitions that came with the calls. The client's other definitions are loaded at the first use.
+    It contains the definitions that came with the calls.
     """
 
     def __init__(self) -> None:
@@ -56,18 +54,14 @@ class Main(ModuleType):
         # with a name that ends like this, multiprocessing does not import the script in the processes of a call
         self.__spec__, self.__package__ = ModuleSpec(f"{package}.__main__".lstrip("."), None), package
 
-    def __getattr__(self, name: str) -> Any:
-        error = None if name.startswith("__") else _load_definitions()
-        if name in vars(self):
-            return vars(self)[name]
-        raise AttributeError(f"module '__main__' has no attribute {name!r}") from error
+    def __repr__(self) -> str:
+        """pickle shows this text if it cannot find a definition."""
+        return "<module '__main__' with only the parts of the script that the function names; name this part in it>"
 
 
 _MODULE_ATTRIBUTES = frozenset(vars(Main()))
 
-definitions = b""  #: the compressed definitions of the client
 _current_main = b""  #: the last argument of `enter`
-_unloaded = False  #: whether `definitions` have not been loaded yet
 _initial_globals: dict[str, Any] = {}  #: globals at the start of each call: those after the initializer
 _initial_threads: set[threading.Thread] = set()  #: threads that need only these globals
 _kept_globals: dict[str, Any] = {}  #: set by the initializer; the calls' own versions must not replace them
@@ -125,14 +119,22 @@ def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], N
 
 
 def add_globals(data: Mapping[str, bytes]) -> None:
-    """Add the client's definitions and these pickled globals, for a function that looks them up by name."""
-    values = {}
-    with _beside_the_call():
+    """Add these pickled globals, for a function that looks them up by name."""
+    global _loading_call
+    main = _globals()
+    present = dict(main)
+    for name in data.keys() & _initial_globals.keys() - _kept_globals.keys():
+        if main.get(name) is _initial_globals[name]:  # the client may have changed it since the initializer has run
+            del main[name]
+    # these pickles have their own copies of the call's globals, which must not replace them
+    values, was_loading, _loading_call = {}, _loading_call, False
+    try:
         for name, pickled in data.items():
             with suppress(Exception):  # a module that the value needs may be missing
                 values[name] = pickle.loads(pickled)
-    _globals().update(values)
-    _load_definitions()
+    finally:
+        _loading_call = was_loading
+        main.update(present | values)
 
 
 def set_argv(argv: Sequence[bytes]) -> None:
@@ -143,36 +145,21 @@ def set_argv(argv: Sequence[bytes]) -> None:
 
 
 def enter(main: bytes) -> None:
-    """Give this worker process the arguments and definitions of a client, as returned by `pickler.dump_main`."""
+    """Give this worker process the script of a client, as returned by `pickler.dump_main`."""
     global _current_main
     if main != _current_main:
         origin = msgpack.decode(main, type=Origin)
         set_argv(origin.argv)
-        set_definitions(origin.definitions)
+        replace_main()
         sys.modules["__main__"]._set_package(origin.package)
         _current_main = main
 
 
-def set_definitions(pickled: bytes) -> None:
-    """Replace `__main__` of this process by one with the definitions of a client."""
-    global definitions, _unloaded
+def replace_main() -> None:
+    """Replace `__main__` of this process by a module for the definitions of a client."""
     if not isinstance(sys.modules["__main__"], Main):
         sys.modules.update(dict.fromkeys(reducers.MAIN_NAMES, Main()))
         _initial_threads.update(threading.enumerate())
-    if pickled == definitions:
-        return
-    definitions, _unloaded = pickled, True
-    main = _globals()
-    older = {
-        name: value
-        for name, value in _initial_globals.items()
-        if name not in _kept_globals and isinstance(value, DEFINED)
-    }
-    if older:
-        for name in older:
-            main.pop(name, None)
-        _load_definitions()
-        _initial_globals.update({name: main.setdefault(name, value) for name, value in older.items()})
 
 
 def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[type, str], Any]) -> None:
@@ -185,7 +172,6 @@ def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[t
 
 def begin() -> None:
     """Reset `__main__` before a call, so that it does not see what earlier calls changed."""
-    global _unloaded
     if isinstance(sys.modules["__main__"], Main):
         main = vars(sys.modules["__main__"])
         names = main.keys() - _MODULE_ATTRIBUTES
@@ -195,7 +181,6 @@ def begin() -> None:
                     del main[name]
         main.update(_initial_globals)
         _complete.clear()
-        _unloaded = True
 
 
 def _earlier_call_goes_on() -> bool:
@@ -242,29 +227,3 @@ def _restore_kept() -> None:
     _globals().update(_kept_globals)
     for (owner, name), value in _kept_attributes.items():
         setattr(owner, name, value)
-
-
-def _load_definitions() -> Exception | None:
-    """Add the client's definitions that did not come with a call. Return the error if loading them failed."""
-    global _unloaded
-    if not _unloaded or not definitions:
-        return None
-    _unloaded = False
-    try:
-        with _beside_the_call():
-            _globals().update(pickle.loads(zlib.decompress(definitions)))
-    except Exception as error:  # noqa: BLE001  a module that a definition needs may be missing
-        return error
-    return None
-
-
-@contextmanager
-def _beside_the_call() -> Iterator[None]:
-    """Load pickles that have their own copies of the call's globals, which must not replace them."""
-    global _loading_call
-    present, was_loading, _loading_call = dict(_globals()), _loading_call, False
-    try:
-        yield
-    finally:
-        _loading_call = was_loading
-        _globals().update(present)

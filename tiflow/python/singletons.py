@@ -10,12 +10,10 @@ to give wrong results, the client warns.
 import logging
 import random
 import sys
-import traceback
 import warnings
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from importlib import import_module
-from itertools import takewhile
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -105,13 +103,7 @@ def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> Non
         what = next((f"the global {name}" for name, value in used.items() if value is generator), inner)
         problems.append(f"{what}, so all calls draw the same random numbers from it; create it in the function")
     for problem in problems:
-        warnings.warn(f"each call gets a copy of {problem}", RuntimeWarning, stacklevel=_own_frames() + 1)
-
-
-def _own_frames() -> int:
-    """Count the frames of tiflow between the caller and the user's code."""
-    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe(1)))
-    return sum(1 for _ in takewhile(lambda name: name.startswith("tiflow."), names))
+        warnings.warn(f"each call gets a copy of {problem}", RuntimeWarning, stacklevel=1)
 
 
 def advice(name: str, value: object) -> str:

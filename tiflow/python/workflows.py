@@ -34,7 +34,7 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
     path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments
     is_child: bool = False
-    has_failed: bool = False  #: whether the step has had its first attempt in the process of the workflow
+    earlier: int = 0  #: attempts that the step has had in processes of the workflow
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()

@@ -44,6 +44,7 @@ def _run_job(
 ) -> bytes:
     process.unwinds = False
     promotions = _promotions()
+    replay = None
     try:
         replay = Replay(process, attempt, store)
         job_id = os.environ.get("TIFLOW_JOB_ID", "")
@@ -71,6 +72,8 @@ def _run_job(
     finally:
         workflow_runner.set(None)
         running.current, process.unwinds = None, True
+        if replay is not None and replay.ledger.callers.have_left_state():
+            process.retire()
 
 
 def _promotions() -> int:
@@ -103,7 +106,7 @@ def _run_step(
     else:
         retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
         inputs = known[1 : 1 + item.inputs]
-        number = 1 + item.has_failed
+        number = 1 + item.earlier
         if known:  # the attempts of a group continue the numbers of the job
             number += attempt.number - known[0].attempt
         outcome = perform(

@@ -1,7 +1,6 @@
 """The steps of a job as its job master knows them, and its requests to the leader."""
 
 import os
-import sys
 import threading
 import time
 from collections import Counter
@@ -13,6 +12,7 @@ from msgspec import msgpack
 from tiflow.base.decoders import decoder
 from tiflow.python.runner import ONLY_OWN_THREAD
 from tiflow.python.running import Process
+from tiflow.replay.callers import Callers
 from tiflow.spec.model import Millis
 from tiflow.spec.record import share_defaults
 from tiflow.spec.steps import (
@@ -31,7 +31,10 @@ from tiflow.spec.steps import (
 )
 
 LINGER_MS_MIN = 50
-_RULE = "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks"
+_RULE = (
+    "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks, "
+    "and keep the values of steps in local variables, not in caches or globals"
+)
 
 _has_replayed = False
 _encode = msgpack.Encoder().encode
@@ -72,6 +75,8 @@ class Ledger:
         self._process = process
         self._order = 0
         self.crash: Crash | None = None  #: see `StepReply`
+        self.losses = 0  #: see `StepReply`
+        self.callers = Callers()
         self.is_active = True  #: whether the function runs, and none of its steps
         self._caller = os.getpid(), threading.get_ident()
         self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
@@ -100,7 +105,7 @@ class Ledger:
         """Return the next step of the function. If another one was recorded, the job fails."""
         self.check_caller()
         self.count += 1
-        name, line = name[:NAME_CHARS_MAX], "" if kind == END else _line()
+        name, line = name[:NAME_CHARS_MAX], "" if kind == END else self.callers.note()
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
         self._counts[kind, name] += 1
         if self.count == max(1, self._recorded):
@@ -139,7 +144,7 @@ class Ledger:
         return ""
 
     def _take(self, reply: StepReply) -> None:
-        self.crash = reply.crash
+        self.crash, self.losses = reply.crash, reply.losses
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is not None:
@@ -157,12 +162,3 @@ def _shown(spec: StepSpec) -> str:
     if spec.kind == END:
         return "the end of the function"
     return f"{spec.kind} {spec.name}".rstrip() + f" at {spec.line}"
-
-
-def _line() -> str:
-    """Return the place in the user's code that has called tiflow."""
-    frame = sys._getframe(1)
-    while frame.f_back and str(frame.f_globals.get("__name__")).startswith("tiflow."):
-        frame = frame.f_back
-    name = os.path.basename(frame.f_code.co_filename).encode("utf-8", "backslashreplace").decode()
-    return f"{name}:{frame.f_lineno}"[-NAME_CHARS_MAX:]

@@ -42,7 +42,8 @@ def perform(
     running.current = CurrentAttempt(os.environ.get("TIFLOW_JOB_ID", ""), attempt_number, key, attempt.fence, number)
     try:
         args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
-        encoded = calls.encode(run(function, *args, **kwargs), is_readable=False)
+        with running.at_end_of_task:  # before the outcome is recorded
+            encoded = calls.encode(run(function, *args, **kwargs), is_readable=False)
     except TaskStopped:
         raise
     except BaseException as error:  # noqa: BLE001  whatever the user raises

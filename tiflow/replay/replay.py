@@ -39,7 +39,7 @@ from tiflow.spec.steps import (
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
-_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output", "keep_warm"})
+_LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output"})
 
 
 class _Unsent(Struct):
@@ -67,7 +67,8 @@ class Replay:
 
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
-        if not _LOCAL_OPTIONS.issuperset(function.explicit_options) or self._attempt.spec.limits != Limits():
+        master = self._attempt.spec
+        if not _LOCAL_OPTIONS.issuperset(function.explicit_options) or master.isolated or master.limits != Limits():
             return self._submit(function, args, kwargs).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
@@ -84,7 +85,8 @@ class Replay:
         inputs = [self.ledger.steps[number] for number in spec.needs]
         retry = retry_policy(options) if options.get("retries") else None
         crash = self.ledger.crash
-        if crash is not None and crash.step == spec.number:  # its first attempt has killed the previous process
+        number = 1 + self.ledger.losses  # a lost process may have begun this step, which it records only at the end
+        if crash is not None and crash.step == spec.number:  # it has killed the previous process
             if retry is None:
                 self.ledger.send(begin=(spec,), outcome=Outcome.of_error(crash.error))
                 return
@@ -92,7 +94,7 @@ class Replay:
             began_s = time.monotonic()
             self._process.mark_step(spec.number)
             try:
-                outcome = self._perform(function, spec.number, spec.path, 1, pickled, inputs, retry)
+                outcome = self._perform(function, spec.number, spec.path, number, pickled, inputs, retry)
                 if outcome is not None:
                     run_ms = _milliseconds(time.monotonic() - began_s)
                     self.ledger.send(begin=(spec,), outcome=outcome, run_ms=run_ms)
@@ -101,7 +103,7 @@ class Replay:
                 self._process.mark_step(0)
         if (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
             self._add(unsent, spec, pickled, len(spec.needs))
-            unsent.items[-1].has_failed = True
+            unsent.items[-1].earlier = number
             self.flush(has_failed=True)
 
     def _perform(self, *step: Any) -> Outcome | None:
@@ -162,7 +164,7 @@ class Replay:
 
     def _unsent_for(self, spec: StepSpec, function: Any, options: Mapping[str, Any]) -> _Unsent | None:
         try:
-            work = specs.work_of(self._attempt.spec, function)  # each time, because a closure may have changed
+            work = specs.work_of(self._attempt, function)  # each time, because a closure may have changed
             if (key := (work, repr(options))) not in self._unsent:
                 self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, work, options), spec.name)
                 if len(self._unsent) > 1:  # or else a large function would be sent again with each call
@@ -211,7 +213,7 @@ class Replay:
         try:
             args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
             item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
-            child = specs.child(self._attempt.spec, function, item, id)
+            child = specs.child(self._attempt, function, item, id)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
@@ -246,9 +248,6 @@ class Replay:
         )
 
     start_map = start
-
-    def put(self, value: object, project: str) -> Never:
-        raise FailedPrecondition("a workflow cannot use put; return the value from a task, and pass its future")
 
     # ---- the end
 

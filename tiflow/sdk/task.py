@@ -10,7 +10,7 @@ from tiflow.python.future import Future
 from tiflow.python.runner import Function, Runner, replay_runner, start_in_thread
 from tiflow.sdk.current import call_locally
 from tiflow.sdk.runners import current_runner
-from tiflow.spec.options import TASK, Options, check_options
+from tiflow.spec.options import NEED_RETRIES, TASK, Options, check_options
 
 if TYPE_CHECKING:
     from tiflow.client.job import Job
@@ -119,7 +119,7 @@ class Task(Function, Generic[P, R]):
         None restores the default of an option.
         """
         if "retries" in options and options["retries"] is None:
-            options.setdefault("retry_on", None)
+            options = dict.fromkeys(NEED_RETRIES) | options  # type: ignore[assignment]
         return type(self)(self, options)
 
     def _runner(self) -> Runner:

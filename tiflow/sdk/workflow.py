@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, over
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.runner import Function, replay_runner, start_in_thread, wait_ms
-from tiflow.spec.options import DEPLOY, Options, check_options
+from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
 from tiflow.spec.steps import check_signal_name
 
 if TYPE_CHECKING:
@@ -43,8 +43,7 @@ class Workflow(Function, Generic[P, T]):
             InvalidArgument: An option is invalid, or an argument cannot be pickled.
             AlreadyExists: Another job has the same `id`.
         """
-        self.check_outermost()
-        if (runner := replay_runner()) is not None:
+        if (runner := self._replay()) is not None:
             runner.start(self, args, kwargs)  # raises the error
         from tiflow.client.connect import current_client  # most worker processes never need the client
         from tiflow.client.workflows.submission import submit
@@ -62,8 +61,7 @@ class Workflow(Function, Generic[P, T]):
         Raises:
             FailedPrecondition: The caller is not a workflow.
         """
-        self.check_outermost()
-        runner = replay_runner()
+        runner = self._replay()
         if runner is None:
             raise FailedPrecondition(
                 f"only a workflow on the cluster can submit {self.__name__}; write {self.__name__}.start()"
@@ -74,6 +72,16 @@ class Workflow(Function, Generic[P, T]):
     def options(self, **options: Unpack[Options]) -> "Workflow[P, T]":
         """Return the same function with other options, as in ``order.options(id="order-42").start(42)``."""
         return Workflow(self, options)
+
+    def _replay(self) -> Any:
+        """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
+        self.check_outermost()
+        own, declared = self.explicit_options, self._origin.explicit_options
+        # the schedule of the decorator is meant for `deploy`, and does not prevent a further run
+        check_options(
+            {name: own.get(name) for name in SCHEDULE_KINDS if own.get(name) != declared.get(name)}, WORKFLOW
+        )
+        return replay_runner()
 
 
 @overload

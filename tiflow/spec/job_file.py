@@ -211,7 +211,8 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
     given = check_options(options, START._replace(is_retried=True))
     groups = []
     for group in spec.groups:
-        check_options(given, _place_of(group.work))
+        place = _place_of(group.work)
+        check_options(given, place._replace(is_retried=place.is_retried or group.retry.attempts is not None))
         if CALL_KINDS.keys().isdisjoint(given):
             groups.append(group)
             continue

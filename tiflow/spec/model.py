@@ -119,7 +119,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     function: str  #: module:qualified.name; with `functions`, it is only a name for users
     path: tuple[str, ...] = ()  #: put in front of sys.path
     functions: tuple[bytes, ...] = ()  #: pickled functions; each item selects one of them, by default the first
-    main: bytes = b""  #: the client's sys.argv and the definitions of its `__main__` (`tiflow.python.script`)
+    main: bytes = b""  #: the name and the package of the client's script (`tiflow.python.script`)
     python: str = ""  #: minor version of the client's Python, for example 3.11, which the worker must have; "": any
     cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
     #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)

@@ -35,7 +35,7 @@ from tiflow.spec.model import (
     Selector,
 )
 from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
-from tiflow.spec.rules import Between, check_fields, check_id
+from tiflow.spec.rules import Between, check_fields
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
 Path: TypeAlias = str | os.PathLike[str]
@@ -157,25 +157,16 @@ def _gpu(value: int, key: str) -> int:
 
 
 def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Parse the value of an option that has keys of its own, after `_check_names`."""
+    """Parse the value of an option that has keys of its own, which may have dashes or underscores."""
     parsed = {}
     for written, value in table.items():
         name = written.replace("-", "_")
+        if name not in kinds:
+            known = [one.replace("_", "-") for one in kinds] if "-" in written else list(kinds)
+            raise InvalidArgument(f"{key}.{written}: is not known; {_suggest(written, known)}")
         check_type(f"{key}.{written}", value, kinds[name].type)
         parsed[name] = kinds[name].parse(value, f"{key}.{written}")
     return parsed
-
-
-def _check_names(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str, key_of: Callable[[str], str]) -> None:
-    for written in table:
-        if written.replace("-", "_") not in kinds:
-            raise InvalidArgument(f"{key}.{written}: is not known; {_suggest(written, list(map(key_of, kinds)))}")
-
-
-def _label(value: str, key: str) -> str:
-    if value:
-        check_id(key, value)
-    return value
 
 
 def _placement(value: Mapping[str, Any], key: str) -> PlacementPolicy:
@@ -191,7 +182,7 @@ def _ulimits(value: Mapping[str, Any], key: str) -> Limits:
 
 _PLACEMENT = {
     "strategy": Kind(str),
-    "spread_over": Kind(str, _label),
+    "spread_over": Kind(str),
     "max_per_executor": _number(0, TASKS_PER_JOB_MAX),
 }
 _ULIMITS = {
@@ -200,7 +191,6 @@ _ULIMITS = {
     "output": _size(64 << 10, 1 << 40),
     "nice": _number(0, 19),
 }
-_TABLES = {"placement": _PLACEMENT, "ulimits": _ULIMITS}
 _FOLLOW_UP = Kind(str | list[str] | dict[str, Any])
 
 CALL_KINDS = {
@@ -261,11 +251,13 @@ class Place(NamedTuple):
     options: frozenset[str]
     remedy: str = "remove it"  #: what to do about another option
     is_retried: bool = False  #: whether `retries` has a default other than 0
+    has_many_groups: bool = False  #: whether the calls are sent in many groups, which a limit per group cannot span
 
 
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
 _PROCESS = frozenset({"setup", "keep_warm", "isolated"})
-_RETRY = frozenset({"retries", "retry_on", "backoff", "backoff_max"})
+NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
+_RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 
@@ -274,12 +266,16 @@ SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs"} | {"project", "priority", "labels", "keep"},
     "use start or start_map, which create a job",
+    has_many_groups=True,
 )
-EXECUTOR = Place("an executor", SUBMIT.options | {"id", "on_failure"}, SUBMIT.remedy)
+EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
 COMMAND = Place("a command", START.options - _PROCESS)
 STEP = Place(
-    "a task in a workflow", _CALL - {"inputs", "outputs", "output"}, "set it on the workflow instead, or remove it"
+    "a task in a workflow",
+    _CALL - {"inputs", "outputs", "output"},
+    "set it on the workflow instead, or remove it",
+    has_many_groups=True,
 )
 WORKFLOW = Place(
     "a workflow",
@@ -322,8 +318,6 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
         if name not in FOLLOW_UPS:
             value = plain(value)
             check_type(key, value, KINDS[name].type)
-            if name in _TABLES:
-                _check_names(_TABLES[name], value, key, key_of)
             KINDS[name].parse(value, key)
         given[name] = value
     _check_together(given, place, key_of)
@@ -358,8 +352,13 @@ def plain(value: Any) -> Any:
 
 
 def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[str], str]) -> None:
-    if "retry_on" in given and "retries" not in given and not place.is_retried:
-        raise InvalidArgument(f"{key_of('retry_on')}: has no effect alone; add retries = 3, for example")
+    for name in NEED_RETRIES:
+        if name in given and "retries" not in given and not place.is_retried:
+            raise InvalidArgument(f"{key_of(name)}: has no effect alone; add retries = 3, for example")
+    if place.has_many_groups and given.get("placement") and parsed(given, "placement").max_per_executor:
+        raise InvalidArgument(
+            f"placement.max_per_executor: does not apply to {place.name}; use concurrency, resources or start_map"
+        )
     if "backoff" in given and "backoff_max" in given and parsed(given, "backoff") > parsed(given, "backoff_max"):
         raise InvalidArgument(
             f"{key_of('backoff_max')} = {show(given['backoff_max'])}: must be at least as long as backoff, which is "

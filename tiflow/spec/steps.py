@@ -159,6 +159,7 @@ class StepReply(Record, frozen=True):
     need: Need | None = None  #: what its project has no room for, if that limit is a quota
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the job master, until the step is recorded
+    losses: int = 0  #: for the job master: how often it was lost with its executor since its last step began
 
 
 class StepPage(Record, frozen=True):

@@ -66,6 +66,8 @@ def _check_follow_ups(spec: JobSpec, depth: int) -> None:
 
 def _check_follow_up(spec: JobSpec, project: str) -> None:
     _check_one(replace(spec, id="generated"))
+    if spec.id:
+        raise InvalidField("id", "is derived from the id of the job that it follows; remove it", spec.id)
     if spec.project not in (DEFAULT_PROJECT, project):
         raise InvalidField("project", "must be that of the job that it follows; remove it", spec.project)
     if spec.client_ttl_ms or spec.is_pool:

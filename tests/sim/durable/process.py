@@ -83,6 +83,9 @@ class Process:
     def mark_step(self, number: int) -> None:
         self._step = number
 
+    def retire(self) -> None:
+        """Each task has a new process anyway."""
+
     def check_alive(self) -> None:
         if self.end is not None:
             raise Gone

@@ -24,6 +24,7 @@ from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
 from tiflow.python import calls
+from tiflow.python.running import Attempt
 from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
@@ -251,8 +252,8 @@ class World:
     # ---- clients
 
     def submit(self, id: str, program: list[Any]) -> None:
-        code = GroupSpec(MASTER_GROUP, Python("", durable=True))
-        spec = _with_retry_policy(specs.child(code, programs.interpret, Arguments([program]), id))
+        parent = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
+        spec = _with_retry_policy(specs.child(parent, programs.interpret, Arguments([program]), id))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 

@@ -1,5 +1,6 @@
 """Workflows. Their steps append a line to a log, so that tests see how often each has run."""
 
+import functools
 import os
 import random
 import time
@@ -67,6 +68,25 @@ def fill(basket: Basket):
 def run(function, *args):
     """Let a test define its job where it is used."""
     return function(*args)
+
+
+REMEMBERED: dict[Path, float] = {}
+cached_task = functools.cache(note)
+
+
+@functools.cache
+def cached(log: Path):
+    return note(log, "step")
+
+
+def remembered(log: Path):
+    if log not in REMEMBERED:
+        REMEMBERED[log] = note(log, "step")
+    return REMEMBERED[log]
+
+
+def through_cached_task(log: Path):
+    return cached_task(log, "step")
 
 
 def replay() -> None:

@@ -13,6 +13,8 @@ def tree(depth: int) -> int:
         return 1 + sum(pool.map(tree, [depth - 1] * 2))
 
 
-def submit_and_leave(path: str) -> None:
+def submit_and_leave(path: str, connects: bool) -> None:
     """Submit a call that creates a directory, and do not wait for it."""
+    if connects:
+        tiflow.connect()
     tiflow.task(os.mkdir).submit(path)

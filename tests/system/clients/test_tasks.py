@@ -42,6 +42,25 @@ sys.stdin.read()
     assert (list(tmp_path.glob("tiflow-dev-*")), Path("/proc", pid).exists()) == ([], False)
 
 
+@pytest.mark.tier(2)
+def test_a_plain_step_that_was_lost_with_its_executor_has_another_attempt(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, master_config={"keepalive-ttl": "2s", "keepalive-interval": "200ms"})
+    attempt = tiflow.task(lambda: tiflow.current().attempt)
+
+    @tiflow.task
+    def hang_once():
+        if not (tmp_path / "began").exists():
+            (tmp_path / "began").touch()
+            time.sleep(600)
+        return attempt()
+
+    with tiflow.connect(cluster.master_addrs):
+        job = tiflow.workflow(lambda: [attempt(), hang_once(), attempt()]).start()
+        eventually((tmp_path / "began").exists)
+        cluster.restart("e1")
+        assert job.result(60) == [1, 2, 1]
+
+
 def test_the_example_is_that_of_the_readme():
     code = (REPOSITORY / "examples/tasks.py").read_text().partition("\n\n")[2]
     assert code in (REPOSITORY / "README.md").read_text()

@@ -50,7 +50,7 @@ def test_commands_can_wait_for_jobs_like_calls(cluster: Cluster):
 def test_the_calls_that_a_task_submits_end_before_the_task(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     for name in ("first", "second"):
-        start(client, submit_and_leave, str(tmp_path / name)).result(LONG_S)
+        start(client, submit_and_leave, str(tmp_path / name), name == "second").result(LONG_S)
 
         assert (tmp_path / name).is_dir()
     assert [job.state for job in client.jobs(labels={"function": "mkdir"})] == ["succeeded"] * 2

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+import tiflow
 from tiflow.errors import InvalidArgument
 from tiflow.spec import options, placeholders
 from tiflow.spec.job_file import parse_job, with_options
@@ -34,6 +35,27 @@ def test_an_explicit_backoff_wins_over_the_default_limit():
 def test_an_option_that_cannot_apply_is_refused_by_name(name, value, place):
     with pytest.raises(InvalidArgument, match=f"{name}: does not apply to"):
         options.check_options({name: value}, place)
+
+
+@pytest.mark.parametrize("name", ["backoff", "backoff_max"])
+def test_a_backoff_needs_retries_but_a_task_can_turn_them_off(name):
+    with pytest.raises(InvalidArgument, match=f"{name}: has no effect alone"):
+        tiflow.task(abs, **{name: 1})
+    retried = tiflow.task(abs, retries=2, **{name: 1})
+    assert retried.options(retries=0).explicit_options == {"retries": 0, name: 1}
+    assert retried.options(retries=None).explicit_options == {}
+    assert with_options(parse_job({"argv": ["a"], "retries": 1}, "job", None), {name: 1})
+
+
+def test_a_schedule_is_refused_where_it_would_start_a_single_run():
+    with pytest.raises(InvalidArgument, match="cron: does not apply to a workflow; deploy"):
+        tiflow.workflow(lambda: None).options(cron="@daily").start()
+
+
+def test_a_limit_per_group_is_refused_for_calls_in_many_groups():
+    for place in (options.SUBMIT, options.EXECUTOR, options.STEP):
+        with pytest.raises(InvalidArgument, match="max_per_executor: does not apply to"):
+            options.check_options({"placement": {"max_per_executor": 1}}, place)
 
 
 def test_variables_are_expanded_once_and_must_be_set():

@@ -163,6 +163,7 @@ def of(**changes: object) -> JobSpec:
         (JobSpec("", (GROUP,)), 'id = "": must be 1 to 128 letters'),
         (JobSpec("j\n", (GROUP,)), 'id = "j\\n": must'),
         (JobSpec("j" * 129, (GROUP,)), "must be 1 to 128 letters"),
+        (JobSpec("j", (GROUP,), on_failure=JobSpec("k", (GROUP,))), 'on_failure.id = "k": is derived from'),
         (JobSpec("j", ()), "groups: a job needs at least one group"),
         (JobSpec("j", (GROUP,) * 101), "groups: must have 0 to 100 entries, got 101"),
         (JobSpec("j", (GROUP, GROUP)), 'groups[1].name = "g": is not unique'),
@@ -237,7 +238,7 @@ def test_an_error_about_a_job_file_uses_its_keys_and_units():
     two = [true, {**true, "name": "b", "ulimits": {"memory": "1MiB"}}]
     for tree, message in (
         ({**true, "timeout": "744h"}, 'timeout = "744h": must be between 1ms and 720h'),
-        ({**true, "backoff-max": "744h"}, 'backoff-max = "744h": must be between 0ms and 720h'),
+        ({**true, "retries": 1, "backoff-max": "744h"}, 'backoff-max = "744h": must be between 0ms and 720h'),
         ({"group": two}, 'group[1].ulimits.memory = "1MiB": must be between 16MiB and 1024TiB'),
     ):
         with pytest.raises(InvalidArgument) as refusal:

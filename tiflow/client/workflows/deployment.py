@@ -37,6 +37,8 @@ def deploy(client: Connection, job: object, project: str, dry_run: bool) -> Depl
     if not workflows.is_workflow(job):
         raise InvalidArgument(f"workflow = {job!r:.80}: must be a function with the decorator @tiflow.workflow")
     job.check_outermost()
+    if "id" in job.explicit_options:
+        raise InvalidArgument("id: does not apply to a deployed workflow, whose runs each have their own; remove it")
     name = workflows.name_of(job)
     settings = _DEFAULTS | {key: job.explicit_options[key] for key in _DEFAULTS if key in job.explicit_options}
     if settings["cron"]:

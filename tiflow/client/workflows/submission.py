@@ -1,9 +1,7 @@
 """Turns a function of `tiflow.workflow` into the spec of a job, which has the code as it is now."""
 
 import hashlib
-import time
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,7 +12,7 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, classes, code, pickler, running, versions, workflows
+from tiflow.python import calls, classes, code, running, versions, workflows
 from tiflow.python.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import group_spec
@@ -59,7 +57,7 @@ def spec_of(
         job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload, is_deployed=is_deployed)
     )
     with without_script_directory():
-        work, _, attachments = submission.python_work(callable_of(job), (), None, upload, _recent_main)
+        work, _, attachments = submission.python_work(callable_of(job), (), None, upload)
     has_files = bool(given.get("working_dir", running.working_dir))
     modules = b"" if has_files else program.packed_modules(work.path)
     pickled = b"".join(work.functions)
@@ -83,13 +81,3 @@ def spec_of(
     return in_project(
         job_spec((workflows.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
     )
-
-
-def _recent_main(work: Python) -> bytes:
-    """Pickling all definitions of a script takes longer than a short job. `work` has those that it names."""
-    return _dump_main(work.functions, int(time.monotonic()))
-
-
-@lru_cache(maxsize=16)
-def _dump_main(*key: object) -> bytes:
-    return pickler.dump_main()

@@ -66,6 +66,7 @@ class Functions:
             0,
             None,
         )  #: uid and function of the workflow that is in `__main__`
+        self._definitions: dict[str, object] = {}  #: see `Attempt`
         self._blob_dir = ""
         self._pages = Pages()
         self._found: dict[str, Callable[[Any], Any]] = {}
@@ -135,6 +136,7 @@ class Functions:
             self._submitted = 0, None
             self._pickle_loader().begin()  # each replay begins with the same globals of the script
             self._submitted = batch.job_uid, self._load(work, sent.pickled, sent.main)
+            self._definitions = dict(vars(sys.modules["__main__"]))
         if work.functions:
             function = self._load(work, work.functions[0], sent.main)
         elif sent.pickled and work.function == sent.function:
@@ -151,6 +153,7 @@ class Functions:
             batch.project,
             batch.blob_dir,
             mask,
+            self._definitions if sent.pickled else {},
         )
         return (self._found.get(DURABLE) or self._find(DURABLE)), (self._process, attempt, function, item)
 

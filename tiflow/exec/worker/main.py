@@ -265,6 +265,10 @@ class Worker:
         """See `running.Process`."""
         self._words[STEP] = number
 
+    def retire(self) -> None:
+        """See `running.Process`."""
+        self._functions.is_reusable = False
+
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""
         self._stoppable = False

@@ -154,6 +154,8 @@ class StepRequests:
         if not has_returned and memory_exhausted(state, job.spec.project):
             return _EXIT  # it is placed again when there is room
         reply, crash = _page(state.steps.of(uid).after(request.after)), state.groups[uid, MASTER_GROUP].crash
+        if losses := len(state.placements[placement.id].lost_on):
+            reply = replace(reply, losses=losses)
         if crash is None or crash.step in state.steps.of(uid).steps:
             return reply
         return replace(reply, crash=crash)

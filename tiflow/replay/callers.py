@@ -1,0 +1,67 @@
+"""The user's functions through which a workflow takes its steps: their lines, and what they leave in the process.
+
+A helper may keep the value of a step in a cache or a global. The next replay in the same process would then skip that
+step, and so would the next job. Python cannot undo such a change, so the process must not run another task.
+"""
+
+import functools
+import os
+import sys
+from types import CodeType
+from typing import Any
+
+from tiflow.python import running
+from tiflow.python.runner import Function, layers
+from tiflow.spec.steps import NAME_CHARS_MAX
+
+_CACHED = type(functools.cache(len))
+
+
+class Callers:
+    """The functions that have taken steps in one replay."""
+
+    def __init__(self) -> None:
+        #: by the id of their code: the code, its globals, and their state before the function had a step's value
+        self._watched: dict[int, tuple[CodeType, dict[str, Any], list[object]]] = {}
+
+    def note(self) -> str:
+        """Watch the functions that are taking a step, and return FILE:LINE of the innermost one."""
+        line, frame = "", sys._getframe(1)
+        while frame.f_back and frame.f_code is not running.run.__code__:
+            code, variables = frame.f_code, frame.f_globals
+            if not str(variables.get("__name__")).startswith("tiflow."):
+                line = line or f"{os.path.basename(code.co_filename)}:{frame.f_lineno}"
+                if id(code) not in self._watched:
+                    self._watched[id(code)] = code, variables, _state(code, variables)
+            frame = frame.f_back
+        return line.encode("utf-8", "backslashreplace").decode()[-NAME_CHARS_MAX:]
+
+    def have_left_state(self) -> bool:
+        """Whether one of the functions has a cache, or names a global that has changed since its first step."""
+        return any(
+            _is_cached(code, variables) or _state(code, variables) != before
+            for code, variables, before in self._watched.values()
+        )
+
+
+def _is_cached(code: CodeType, variables: dict[str, Any]) -> bool:
+    name, *attributes = code.co_qualname.split(".")
+    function = variables.get(name)
+    for attribute in attributes:
+        function = getattr(function, attribute, None)
+    return any(hasattr(layer, "cache_clear") for layer in layers(function))
+
+
+def _state(code: CodeType, variables: dict[str, Any]) -> list[object]:
+    """Describe the globals that the code names, without their content, which may be large."""
+    found: list[object] = []
+    is_reset = variables.get("__name__") == "__main__"  # each replay gets the globals of a script again
+    for name in code.co_names:
+        value: Any = variables.get(name)
+        if type(value) is _CACHED and isinstance(value.__wrapped__, Function):
+            found.append(value.cache_info().currsize)
+        elif not is_reset:
+            found.append(id(value))
+            if issubclass(type(value), dict | list | set):
+                found.append(len(value))
+    return found
