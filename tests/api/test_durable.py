@@ -503,7 +503,20 @@ def in_a_thread():
         (lambda: run.options(project="other").submit(int).result(), 'project = "other": a child belongs'),
         (lambda: run.options(inputs=["*.csv"]).submit(int).result(), "inputs = .*only get the files"),
     ],
-    ids=["thread", "wait", "signal", "pickle", "secret", "start", "put", "executor", "crash", "duration", "project", "inputs"],
+    ids=[
+        "thread",
+        "wait",
+        "signal",
+        "pickle",
+        "secret",
+        "start",
+        "put",
+        "executor",
+        "crash",
+        "duration",
+        "project",
+        "inputs",
+    ],
 )
 def test_a_mistake_in_a_job_is_named(function, message: str):
     with pytest.raises(Exception, match=message):

@@ -44,7 +44,9 @@ sys.stdin.read()
 
 @pytest.mark.tier(2)
 def test_a_plain_step_that_was_lost_with_its_executor_has_another_attempt(new_cluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=1, master_config={"keepalive-ttl": "2s", "keepalive-interval": "200ms"})
+    cluster = new_cluster(
+        masters=1, executors=1, master_config={"keepalive-ttl": "2s", "keepalive-interval": "200ms"}
+    )
     attempt = tiflow.task(lambda: tiflow.current().attempt)
 
     @tiflow.task
