@@ -35,8 +35,8 @@ DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for 
 _LOOK_UP = frozenset({"eval", "exec", "globals"})  #: builtins that find a global by a name in a string
 _MAIN_LOOK_UP = _LOOK_UP | {"__main__", "modules"}
 #: modules and functions that load pickles, which may name any definition of the script
-_UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch", "pandas"})
-_LOADS = frozenset({"load", "loads", "Unpickler", "read_pickle"})
+_UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
+_LOADS = frozenset({"load", "loads", "Unpickler"})
 _ARGV = frozenset({"argv", "parse_args", "parse_known_args"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
@@ -109,8 +109,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _loads_pickles(self) -> bool:
         """Whether the pickled code names a function such as `pickle.load`, also through an alias of its module."""
+        if self._has_unpickler or "read_pickle" in self._names:
+            return True
         modules = {value.__name__ for value in self.used.values() if type(value) is ModuleType}
-        return self._has_unpickler or bool(self._names & _LOADS and (self._names | modules) & _UNPICKLERS)
+        return bool(self._names & _LOADS and (self._names | modules) & _UNPICKLERS)
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
@@ -366,7 +368,7 @@ def describe_problem_globals(value: object) -> list[str]:
     return found
 
 
-# ---- what calls look up by name
+# ---- what calls find without naming it
 
 
 def dump_main() -> bytes:

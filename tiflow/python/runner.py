@@ -211,9 +211,6 @@ class Runner(Protocol):
     def signal(self, name: str) -> Any:
         """Return a `Future` for the next signal with this name."""
 
-    def put(self, value: object, project: str) -> Any:
-        """Store a value in the cluster, and return a reference to it."""
-
 
 #: the replay, while the function of a workflow runs and none of its steps does
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)

@@ -35,7 +35,7 @@ from tiflow.spec.model import (
     Selector,
 )
 from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
-from tiflow.spec.rules import Between, check_fields
+from tiflow.spec.rules import Between, check_fields, check_id
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
 Path: TypeAlias = str | os.PathLike[str]
@@ -157,16 +157,25 @@ def _gpu(value: int, key: str) -> int:
 
 
 def _table(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Parse the value of an option that has keys of its own, which may have dashes or underscores."""
+    """Parse the value of an option that has keys of its own, after `_check_names`."""
     parsed = {}
     for written, value in table.items():
         name = written.replace("-", "_")
-        if name not in kinds:
-            known = [one.replace("_", "-") for one in kinds] if "-" in written else list(kinds)
-            raise InvalidArgument(f"{key}.{written}: is not known; {_suggest(written, known)}")
         check_type(f"{key}.{written}", value, kinds[name].type)
         parsed[name] = kinds[name].parse(value, f"{key}.{written}")
     return parsed
+
+
+def _check_names(kinds: Mapping[str, Kind], table: Mapping[str, Any], key: str, key_of: Callable[[str], str]) -> None:
+    for written in table:
+        if written.replace("-", "_") not in kinds:
+            raise InvalidArgument(f"{key}.{written}: is not known; {_suggest(written, list(map(key_of, kinds)))}")
+
+
+def _label(value: str, key: str) -> str:
+    if value:
+        check_id(key, value)
+    return value
 
 
 def _placement(value: Mapping[str, Any], key: str) -> PlacementPolicy:
@@ -182,7 +191,7 @@ def _ulimits(value: Mapping[str, Any], key: str) -> Limits:
 
 _PLACEMENT = {
     "strategy": Kind(str),
-    "spread_over": Kind(str),
+    "spread_over": Kind(str, _label),
     "max_per_executor": _number(0, TASKS_PER_JOB_MAX),
 }
 _ULIMITS = {
@@ -191,6 +200,7 @@ _ULIMITS = {
     "output": _size(64 << 10, 1 << 40),
     "nice": _number(0, 19),
 }
+_TABLES = {"placement": _PLACEMENT, "ulimits": _ULIMITS}
 _FOLLOW_UP = Kind(str | list[str] | dict[str, Any])
 
 CALL_KINDS = {
@@ -318,6 +328,8 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
         if name not in FOLLOW_UPS:
             value = plain(value)
             check_type(key, value, KINDS[name].type)
+            if name in _TABLES:
+                _check_names(_TABLES[name], value, key, key_of)
             KINDS[name].parse(value, key)
         given[name] = value
     _check_together(given, place, key_of)

@@ -1,5 +1,6 @@
 """`tiflow.task` when an executor is lost, and the local cluster that `tiflow.connect` starts."""
 
+import time
 from pathlib import Path
 
 import pytest

@@ -20,7 +20,7 @@ def new_process(monkeypatch: pytest.MonkeyPatch):
 
 
 def tenant(name: str) -> tiflow.Client:
-    return tiflow.connect("127.0.0.1:1", token=name)
+    return tiflow.connect("127.0.0.1:1", token=f"tf_{name}")
 
 
 def in_new_thread(function=current_client):
