@@ -45,9 +45,7 @@ sys.stdin.read()
 
 @pytest.mark.tier(2)
 def test_a_plain_step_that_was_lost_with_its_executor_has_another_attempt(new_cluster, tmp_path: Path):
-    cluster = new_cluster(
-        masters=1, executors=1, master_config={"keepalive-ttl": "2s", "keepalive-interval": "200ms"}
-    )
+    cluster = new_cluster(masters=1, executors=1)
     attempt = tiflow.task(lambda: tiflow.current().attempt)
 
     @tiflow.task
@@ -60,6 +58,7 @@ def test_a_plain_step_that_was_lost_with_its_executor_has_another_attempt(new_cl
     with tiflow.connect(cluster.master_addrs):
         job = tiflow.workflow(lambda: [attempt(), hang_once(), attempt()]).start()
         eventually((tmp_path / "began").exists)
+        cluster.kill("e1")
         cluster.restart("e1")
         assert job.result(60) == [1, 2, 1]
 
