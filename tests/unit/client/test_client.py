@@ -783,7 +783,7 @@ def test_the_status_of_all_masters_is_returned(client: Client):
 
 
 def test_importing_tiflow_does_not_load_grpc():
-    code = "import sys, tiflow; assert 'grpc' not in sys.modules; tiflow.Client; assert 'grpc' in sys.modules"
+    code = "import sys, tiflow; assert 'grpc' not in sys.modules; tiflow.Client; assert 'grpc' not in sys.modules"
 
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
     assert tiflow.Client is Client
