@@ -114,6 +114,14 @@ def test_signals_race_in_the_order_of_their_arrival_and_losers_consume_none():
 
 def test_futures_and_references_reach_a_started_workflow_as_their_values():
     assert result(sum, [same.submit(1), tiflow.put(2)]) == 3
+    with pytest.raises(ZeroDivisionError):
+        run.start(abs, tiflow.task(divmod).submit(1, 0))
+
+
+def test_exiting_with_zero_is_a_success():
+    leave = tiflow.task(sys.exit)
+
+    assert result(lambda: [leave(0), leave.submit(0), run.submit(sys.exit, 0)]) == [None] * 3
 
 
 def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(log: Path):

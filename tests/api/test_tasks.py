@@ -54,6 +54,7 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
         ({"retries": -2}, "retries = -2: must be"),
         ({"retry_on": OSError}, "add retries = 3"),
         ({"retries": 1, "retry_on": []}, "retry_on = .*is empty"),
+        ({"retries": 1, "retry_on": 3}, "only commands have exit codes"),
         ({"timeout": "soon"}, 'timeout = "soon": is not a duration'),
         ({"timeout": 0}, "timeout = .*must be between"),
     ],

@@ -23,6 +23,7 @@ REMIND_S = 60.0
 STUCK_S = 5.0  #: time for which no job can continue before the jobs are given up
 NAMED_MAX = 5  #: jobs that a message names
 _UNFINISHED = JobFilter(state=("waiting", "running", "pausing", "paused", "canceling"))
+_FAILED = JobFilter(state=("failed",))
 _NAME_ONE = "name a cluster with TIFLOW_MASTER_ADDRS or a context"
 
 
@@ -88,6 +89,9 @@ class LocalCluster:
             jobs = [job for job in _unfinished_jobs(masters) if job.type != "calls"]  # their futures are canceled
             if jobs:
                 _say(f"the local cluster stops and drops its unfinished jobs: {_describe(jobs)}")
+            failed = [job for job in find_jobs(masters, _FAILED, LIST_MAX, 0) if job.type != "calls"]
+            if failed:
+                _say(f"the local cluster stops and deletes the logs of its failed jobs: {_describe(failed)}")
         except TiflowError as error:
             _say(f"the local cluster does not answer, so its unfinished jobs are lost: {error}")
         finally:
@@ -128,7 +132,7 @@ def _needs_help(explanation: Explanation) -> bool:
 
 
 def _describe(jobs: list[JobInfo]) -> str:
-    parts = [f"job {job.id} ({'; '.join(job.waiting) or job.state})" for job in jobs[:NAMED_MAX]]
+    parts = [f"job {job.id} ({'; '.join(job.waiting) or job.error or job.state})" for job in jobs[:NAMED_MAX]]
     if len(jobs) > NAMED_MAX:
         parts.append(f"and {len(jobs) - NAMED_MAX} more")
     return ", ".join(parts)

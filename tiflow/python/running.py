@@ -31,6 +31,9 @@ class Process(Protocol):
     def mark_step(self, number: int) -> None:
         """Charge this step if the process dies from now on. With 0, the workflow itself is charged."""
 
+    def is_success(self, error: SystemExit) -> bool:
+        """Whether a function that has called `sys.exit` has succeeded, with the result None."""
+
     def retire(self) -> None:
         """Run no further task in this process."""
 

@@ -20,7 +20,7 @@ from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.python.workflows import Arguments
 from tiflow.replay.data import Store
 from tiflow.replay.ledger import ask
-from tiflow.replay.perform import perform
+from tiflow.replay.perform import perform, run
 from tiflow.replay.replay import Replay
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
@@ -34,9 +34,9 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
         arguments = convert(item, Arguments)
     except ValueError as error:
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
-    run = _run_step if arguments.step else _run_job
+    run_item = _run_step if arguments.step else _run_job
     with closing(Store(process, attempt)) as store:
-        return run(process, attempt, function, arguments, store)
+        return run_item(process, attempt, function, arguments, store)
 
 
 def _run_job(
@@ -54,7 +54,7 @@ def _run_job(
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
             if attempt.spec.cause is not None and _takes_argument(function):  # of on_failure
                 args = [json.loads(os.environ[EVENT_VARIABLE])]
-            value = replay.finish(running.run(function, *args, **kwargs))
+            value = replay.finish(run(process, function, args, kwargs))
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
@@ -110,7 +110,7 @@ def _run_step(
         if known:  # the attempts of a group continue the numbers of the job
             number += attempt.number - known[0].attempt
         outcome = perform(
-            function, item.step, item.path, number, store.read(item.pickled), inputs, retry, attempt, store
+            function, item.step, item.path, number, store.read(item.pickled), inputs, retry, process, attempt, store
         )
         if process.stopped:
             raise TaskStopped

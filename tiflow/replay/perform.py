@@ -7,7 +7,7 @@ from typing import Any
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, running, workflows
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.running import Attempt, CurrentAttempt, run
+from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.replay import data
 from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
@@ -24,6 +24,7 @@ def perform(
     pickled: bytes,
     inputs: Sequence[Step],
     retry: RetryPolicy | None,
+    process: Process,
     attempt: Attempt,
     store: data.Store,
 ) -> Outcome:
@@ -43,7 +44,7 @@ def perform(
     try:
         args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
         with running.at_end_of_task:  # before the outcome is recorded
-            encoded = calls.encode(run(function, *args, **kwargs), is_readable=False)
+            encoded = calls.encode(run(process, function, args, kwargs), is_readable=False)
     except TaskStopped:
         raise
     except BaseException as error:  # noqa: BLE001  whatever the user raises
@@ -54,6 +55,16 @@ def perform(
     finally:
         running.current = outer
     return store.success(encoded)
+
+
+def run(process: Process, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    """Call a workflow or a step. `sys.exit(0)` returns None, as in other tasks."""
+    try:
+        return running.run(function, *args, **kwargs)
+    except SystemExit as error:
+        if process.is_success(error):
+            return None
+        raise
 
 
 def first_failure(steps: Sequence[Step]) -> Outcome | None:

@@ -367,6 +367,10 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
     for name in NEED_RETRIES:
         if name in given and "retries" not in given and not place.is_retried:
             raise InvalidArgument(f"{key_of(name)}: has no effect alone; add retries = 3, for example")
+    if place is TASK and "retry_on" in given and int in map(type, parsed(given, "retry_on")):
+        raise InvalidArgument(
+            f"retry_on = {show(given['retry_on'])}: must be exception types; only commands have exit codes"
+        )
     if place.has_many_groups and given.get("placement") and parsed(given, "placement").max_per_executor:
         raise InvalidArgument(
             f"placement.max_per_executor: does not apply to {place.name}; use concurrency, resources or start_map"

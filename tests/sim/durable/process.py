@@ -83,6 +83,9 @@ class Process:
     def mark_step(self, number: int) -> None:
         self._step = number
 
+    def is_success(self, error: SystemExit) -> bool:
+        return False
+
     def retire(self) -> None:
         """Each task has a new process anyway."""
 

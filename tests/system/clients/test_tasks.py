@@ -63,6 +63,14 @@ def test_a_plain_step_that_was_lost_with_its_executor_has_another_attempt(new_cl
         assert job.result(60) == [1, 2, 1]
 
 
+@pytest.mark.tier(2)
+def test_a_local_cluster_names_its_failed_jobs_when_it_stops(capsys: pytest.CaptureFixture[str]):
+    with tiflow.connect(local=True):
+        tiflow.task(divmod, id="unseen").start(1, 0)
+
+    assert "failed jobs: job unseen (" in capsys.readouterr().err
+
+
 def test_the_example_is_that_of_the_readme():
     code = (REPOSITORY / "examples/tasks.py").read_text().partition("\n\n")[2]
     assert code in (REPOSITORY / "README.md").read_text()

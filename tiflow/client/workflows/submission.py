@@ -30,22 +30,24 @@ def submit(client: Connection, job: Function, args: tuple[Any, ...], kwargs: Map
 
 
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
-    """Raises InvalidArgument, and the errors of `upload`."""
+    """Raises InvalidArgument, the errors of `upload`, and the exceptions of futures and jobs among the arguments."""
+    failures: list[Exception] = []
+
+    def value_of(source: Any) -> Any:
+        try:
+            return source.result() if hasattr(source, "result") else source.get()
+        except Exception as error:
+            failures.append(error)
+            raise
+
     try:
         return job_arguments(
-            args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data), _value_of
+            args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data), value_of
         )
-    except TiflowError:
-        raise
     except Exception as error:  # a user's __reduce__ may raise anything
+        if failures or isinstance(error, TiflowError):
+            raise
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
-
-
-def _value_of(source: Any) -> Any:
-    """Wait for a future or a job among the arguments, or read a reference."""
-    if hasattr(source, "result"):
-        return source.result()
-    return source.get()
 
 
 def spec_of(

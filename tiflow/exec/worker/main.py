@@ -265,6 +265,11 @@ class Worker:
         """See `running.Process`."""
         self._words[STEP] = number
 
+    def is_success(self, error: SystemExit) -> bool:
+        """See `running.Process`."""
+        self.stopped = self._words[STOP] >= self._number  # the task's own handler of SIGTERM may exit
+        return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
+
     def retire(self) -> None:
         """See `running.Process`."""
         self._functions.is_reusable = False
@@ -485,8 +490,7 @@ class Worker:
                 with running.at_end_of_task:
                     value = running.in_new_context(function, *arguments)
             except SystemExit as error:
-                self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
-                if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
+                if not self.is_success(error):
                     raise
                 value = _NONE
             is_calling = False
