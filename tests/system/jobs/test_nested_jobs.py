@@ -1,11 +1,13 @@
 """Tasks that wait for other jobs occupy no slot and no quota, so that these jobs can run."""
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import tiflow
 from tests.support.calls import start
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work.nested import submit_and_leave, tree
@@ -54,3 +56,16 @@ def test_the_calls_that_a_task_submits_end_before_the_task(cluster: Cluster, tmp
 
         assert (tmp_path / name).is_dir()
     assert [job.state for job in client.jobs(labels={"function": "mkdir"})] == ["succeeded"] * 2
+
+
+@pytest.mark.tier(2)
+def test_the_calls_that_a_plain_step_submits_end_before_the_step(cluster: Cluster, tmp_path: Path):
+    path = str(tmp_path / "made")
+
+    @tiflow.workflow
+    def job():
+        tiflow.task(submit_and_leave)(path, False)
+        return tiflow.task(os.path.isdir)(path)
+
+    with tiflow.connect(cluster.master_addrs):
+        assert job.start().result(LONG_S)
