@@ -83,6 +83,25 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
     )
 
 
+@pytest.mark.tier(2)
+def test_an_idle_worker_process_exits_when_its_secret_is_changed_or_deleted(cluster: Cluster):
+    client = cluster.client()
+
+    def run(secret: str) -> int:
+        return start(client, lambda _: os.getpid(), None, secrets={"KEY": secret}).result()
+
+    for name in ("default/changed", "default/deleted"):
+        client.secrets.put(name, "the old value")
+    changed, deleted = run("default/changed"), run("default/deleted")
+
+    client.secrets.put("default/changed", "the new value")
+    eventually(lambda: changed not in cluster._left_behind())
+    assert deleted in cluster._left_behind()
+    client.secrets.delete("default/deleted")
+    eventually(lambda: deleted not in cluster._left_behind())
+    client.secrets.delete("default/changed")
+
+
 def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cluster):
     client, echo = cluster.client(), ["sh", "-c", "echo $DB"]
     with pytest.raises(tiflow.errors.PermissionDenied, match='set project = "payroll"'):

@@ -10,10 +10,12 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from tests.unit.exec.fake_leader import eventually
 from tiflow.daemon import eventloop
 from tiflow.exec.boxes.guardian_client import GuardianClient
 from tiflow.exec.guardian import program, protocol
@@ -43,6 +45,32 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
     with agent_end:
         eventloop.run(main())
     assert received == [protocol.Exited("w1", 0)]
+
+
+async def test_a_helper_is_not_started_before_the_first_lease(tmp_path):
+    """The first requests of a session may arrive before its lease, and the guardian would refuse the helper."""
+    agent_end, guardian_end = socket.socketpair()
+    client = GuardianClient(None, agent_end)  # type: ignore[arg-type]
+    requests = protocol.Reader[protocol.Request](guardian_end)
+    received: list[type] = []
+
+    def has_received_helper() -> bool:
+        for request, fds in requests.read():
+            received.append(type(request))
+            for fd in fds:
+                os.close(fd)
+        return protocol.StartHelper in received
+
+    with agent_end, guardian_end:
+        call = client.run_helper(SimpleNamespace(spec=BoxSpec(str(tmp_path), 0)), protocol.ReadItems("*", ""))
+        helper = asyncio.create_task(call)
+        await asyncio.sleep(0)
+        client.renew(procs.now() + 60)
+        await eventually(has_received_helper)
+        helper.cancel()
+        await asyncio.wait([helper])
+
+    assert received == [protocol.RenewLease, protocol.StartHelper]
 
 
 @pytest.fixture(autouse=True)

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from tests.unit.exec.fake_leader import eventually, python
 from tiflow.python import code
-from tiflow.spec.model import GroupSpec, Program
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.model import EXECUTOR_FAULT, GroupSpec, Program
 
 APP = """
-import asyncio, contextvars, os, sys
+import asyncio, contextvars, os, sys, threading, time
 BORN, TENANT, LOOPS = os.urandom(8).hex(), contextvars.ContextVar("tenant"), []
 TENANT.set("nobody")
 def born(_): return BORN
@@ -24,6 +25,16 @@ def exit_first(index): return os.getpid() if index else sys.exit(3)
 async def exit_first_async(index): return exit_first(index)
 async def exit_first_in_child_task(index): return await asyncio.create_task(exit_first_async(index))
 def crash_first(index): return os.getpid() if index else os._exit(3)
+DOOMED = threading.Event()
+def leave_thread(_):
+    threading.Thread(target=lambda: DOOMED.wait() and os._exit(4), daemon=True).start()
+    return os.getpid()
+def leave_thread_and_raise(index): raise ValueError(leave_thread(index))
+def meet_thread(_):
+    DOOMED.set()
+    time.sleep(60)
+def leave_and_meet_thread(index): return meet_thread(index) if index else leave_thread(index)
+def secret(_): return os.getpid(), os.environ["DB"][::-1]
 def version(_): return 1
 def variables(_): return [os.environ.get(name) for name in ("PREPARED", "OMP_NUM_THREADS", "MKL_NUM_THREADS")]
 async def tenant(_):
@@ -41,9 +52,10 @@ def run(leader, tmp_path):
     (tmp_path / "boot.py").write_text("import os, sys\ndef up(): os.environ['PREPARED'] = str('app' in sys.modules)")
     placements = count(1)
 
-    async def run(function: str, program: str = "a", sent: bytes = b"", **fields):
+    async def run(function: str, program: str = "a", sent: bytes = b"", *, message=None, **fields):
         placement = next(placements)
         assignment = python(placement, f"app:{function}", 2, path=[tmp_path])
+        assignment.MergeFrom(pb.Assignment(**message or {}))
         group = msgpack.decode(assignment.group, type=GroupSpec)
         work = replace(group.work, program=Program(program), code=sent)
         assignment.group = msgpack.encode(replace(group, work=work, **fields))
@@ -148,3 +160,34 @@ async def test_only_the_call_that_exits_fails(start, leader, run, function):
     else:
         assert pid == warm
         assert leader.ends(2)[2, 0].error == "SystemExit: 3"
+
+
+@pytest.mark.parametrize("culprit", ["leave_thread", "leave_thread_and_raise"])
+async def test_a_crash_beside_the_thread_of_an_earlier_call_is_not_charged(start, leader, run, culprit):
+    await start(leader)
+    await run(culprit)
+
+    await run("crash_first")
+    await run("leave_and_meet_thread")
+    await run("crash_first")
+
+    assert leader.ends(2)[2, 0].exit_code == EXECUTOR_FAULT
+    assert leader.ends(3)[3, 1].exit_code == EXECUTOR_FAULT
+    assert "exit code 4 (threads of earlier calls" in leader.ends(3)[3, 1].error
+    assert leader.ends(4)[4, 0].exit_code == 0
+
+
+async def test_a_call_that_runs_again_after_such_a_crash_avoids_the_threads_of_earlier_calls(start, leader, run):
+    await start(leader)
+    shared, _ = await run("leave_thread")
+    assert await run("pid") == [shared, shared]
+
+    assert shared not in await run("pid", message={"losses": 1})
+
+
+async def test_a_call_never_gets_the_old_value_of_a_secret(start, leader, run):
+    await start(leader)
+
+    for value in ("first", "second"):
+        (_, seen), _ = await run("secret", secrets={"DB": "default/db"}, message={"secrets": {"DB": value}})
+        assert seen == value[::-1]

@@ -34,6 +34,7 @@ class Assignment(Struct, frozen=True):
     gid: int = 0  #: further group that the tasks need; see `project_groups`
     failures: int = 0  #: earlier attempts that have failed
     job_key: str = ""  #: see `tiflow.spec.keys`
+    losses: int = 0  #: earlier attempts that were lost, or have failed without a known culprit
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

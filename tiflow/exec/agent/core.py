@@ -348,14 +348,28 @@ class Agent:
         return actions + self._fill(now)
 
     def worker_died(
-        self, slot: int, number: int, running: int | None, error: str, now: float, step: int = 0, **used: Unpack[Used]
+        self,
+        slot: int,
+        number: int,
+        running: int | None,
+        error: str,
+        now: float,
+        step: int = 0,
+        *,
+        is_shared: bool = False,
+        **used: Unpack[Used],
     ) -> list[Action]:
         """Free the slot of a worker process that died during the task `running`; None: between two tasks. The rest
-        of the batch had not started. `step`: the step that a workflow was running in this process."""
+        of the batch had not started. `step`: the step that a workflow was running in this process.
+
+        `is_shared`: threads of earlier tasks were running, too. Then the culprit of a crash is unknown, so the crash
+        is reported as a fault of the executor, which the leader does not count."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
             placement_id, exit_code = batch.placement.assignment.placement, 0
+            if is_shared and not batch.reason:
+                exit_code = EXECUTOR_FAULT
             if running is None and not batch.reason:
                 self._deaths[placement_id] = self._deaths.get(placement_id, 0) + 1
                 if self._deaths[placement_id] >= DEATHS_BETWEEN_TASKS_MAX:

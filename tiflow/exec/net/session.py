@@ -539,6 +539,8 @@ class Session:
             case "members":
                 self._check_term(message.members.term)
                 self._runner.members.take_rows(message.members)
+            case "deleted" if message.deleted.secrets:
+                self._runner.workers.end_with_secrets(set(message.deleted.secrets))
             case "deleted":
                 with contextlib.suppress(errors.InvalidArgument):  # no such group can exist here
                     for group in message.deleted.groups:

@@ -40,6 +40,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         stop=message.stop,
         attempt=message.attempt,
         failures=message.failures,
+        losses=message.losses,
         job_key=message.job_key,
         items=items,
         left=message.left,

@@ -19,6 +19,7 @@ from tiflow.exec.run.driver import Driver, Position, identity_variables
 from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.main import Damaged
+from tiflow.spec.failures import cut
 from tiflow.spec.model import Result
 
 log = structlog.get_logger()
@@ -152,6 +153,7 @@ class PythonDriver(Driver[WorkerProcess]):
     async def _worker_died(self, worker: WorkerProcess, run: Run, end: ChildEnded, kill_reason: str) -> None:
         """Report the death of a worker process that had not completed its batch."""
         position, step = worker.position(), worker.step
+        is_shared = worker.has_left_threads
         running = position[0] if position is not None else None
         error = kill_reason or self._describe_death(end)
         if kill_reason:
@@ -163,14 +165,17 @@ class PythonDriver(Driver[WorkerProcess]):
             last_line = worker.last_line(running)
             if last_line:
                 error = f"{error}: {last_line}"
+        if is_shared:
+            error = cut(f"{error} (threads of earlier calls were still running)")
         if running is not None:
             await self._collect_files(worker, run, running)
             self._mark_shared(run)
         worker.close()
         memory_bytes = end.memory_bytes if isinstance(end, Exited) else 0
-        self._perform(
-            self._agent.worker_died(run.slot, run.number, running, error, now(), step, memory_bytes=memory_bytes)
+        actions = self._agent.worker_died(
+            run.slot, run.number, running, error, now(), step, is_shared=is_shared, memory_bytes=memory_bytes
         )
+        self._perform(actions)
 
     def _describe_death(self, end: ChildEnded) -> str:
         if isinstance(end, StartFailed):

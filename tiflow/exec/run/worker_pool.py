@@ -12,7 +12,7 @@ left child processes or threads running.
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Set
 
 import structlog
 from msgspec.structs import replace
@@ -74,6 +74,8 @@ class WorkerPool:
             return None
         now_s = now()
         for process in reversed(self._idle):
+            if assignment.losses and process.has_left_threads:
+                continue  # the task must run alone, so that a further crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
             if is_available and process.key == key and assignment.gid in (0, process.box.gid):
                 self._idle.remove(process)
@@ -128,6 +130,13 @@ class WorkerPool:
         for process in self.busy.values():
             if process.job_uid in uids:
                 process.has_job_ended = True
+
+    def end_with_secrets(self, names: Set[str]) -> None:
+        """End the worker processes that have one of these secrets. Busy processes complete their batch first."""
+        for process in self.processes.values():
+            if process.assignment is not None and not names.isdisjoint(process.assignment.spec.secrets.values()):
+                process.has_old_secret = True
+        self._end_idle(lambda process: process.has_old_secret)
 
     def make_room(self) -> None:
         """End the least recently used idle processes until the rest fit beside the `memory` of the running tasks."""

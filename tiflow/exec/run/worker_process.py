@@ -61,6 +61,7 @@ class WorkerProcess:
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
         self.has_job_ended = False  #: whether the job of its current batch has ended
+        self.has_old_secret = False  #: whether one of its secrets was deleted or changed
         self.idle_until_s = 0.0  #: when it exits if it is still idle
         self.job_uid = 0  #: of its last batch
         self.job_id = ""
@@ -183,12 +184,18 @@ class WorkerProcess:
     @property
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
-        return bool(self._words[worker.RECYCLE])
+        return self.has_old_secret or bool(self._words[worker.RECYCLE])
 
     @property
     def resident_bytes(self) -> int:
         """The memory of the process after its last batch."""
         return int(self._words[worker.RESIDENT])
+
+    @property
+    def has_left_threads(self) -> bool:
+        """Whether threads of earlier tasks ran when the current task started or, in an idle process, still ran after
+        the last task."""
+        return bool(self._words[worker.THREADS])
 
     @property
     def has_used_gpu(self) -> bool:

@@ -74,7 +74,8 @@ NO_ROOM = 12  #: number of the last batch whose durable result has had to wait f
 RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
-WORDS = 16
+THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
+WORDS = 17
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
@@ -196,7 +197,8 @@ class Worker:
         self._variables: dict[str, str] = {}  #: of the last batch
         self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
-        self._has_left_threads = False
+        self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
+        self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
         self.is_leaving = False  #: see `running.Process`
@@ -319,6 +321,8 @@ class Worker:
         for count, index in enumerate(range(batch.start, last + 1), 1):
             if not self._is_reusable():
                 break  # a new process runs the rest
+            if self._left_threads:
+                self._check_left_threads()
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
@@ -360,10 +364,15 @@ class Worker:
         self._tasks += batch.stop - batch.start
         self._functions.note_imports()
         words[RESIDENT] = resident_bytes()
-        words[LEFTOVERS] = self._has_left_threads or not unfinished.children() <= (self._children or set())
+        self._check_left_threads()
+        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self._children or set())
         words[RECYCLE] = batch.spec.isolated or self._must_recycle()
         words[DONE] = batch.number
         os.write(self._fd, b".")
+
+    def _check_left_threads(self) -> None:
+        self._left_threads.intersection_update(unfinished.threads.copy().values())
+        self._words[THREADS] = bool(self._left_threads)
 
     def _is_reusable(self) -> bool:
         return self._functions.is_reusable and (self._sent is None or self._sent.is_reusable())
@@ -485,8 +494,12 @@ class Worker:
                 if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
                     raise
                 value = _NONE
+            finally:
+                has_new_threads = len(unfinished.threads) > 1 and unfinished.threads != older
+                if has_new_threads:
+                    self._left_threads |= {*unfinished.threads.copy().values()}.difference(older.values())
             is_calling = False
-            if len(unfinished.threads) > 1 and unfinished.threads != older:
+            if has_new_threads:
                 self._join_threads(batch, older.values())
             result: Result = value
             if len(value) > RESULT_INLINE_BYTES_MAX:
@@ -550,7 +563,7 @@ class Worker:
             wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
         names = unfinished.join_threads(older, wait_s)
         if names:
-            self._has_left_threads = True
+            self._has_unjoined_threads = True
             self._streams.write_error(
                 f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
                 " join them, make them daemons, or raise `grace`\n"

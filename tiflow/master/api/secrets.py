@@ -1,8 +1,11 @@
 """The service for the secrets of jobs."""
 
-from tiflow.errors import NotFound, Unavailable
+from contextlib import suppress
+
+from tiflow.errors import NotFound, NotLeader, Unavailable
 from tiflow.master.context import Context
 from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import DeleteSecret, PutSecret
 from tiflow.sched.state.model import Secret
 from tiflow.security.principal import Caller
@@ -29,6 +32,7 @@ class SecretService:
         stored = await self._proposer.propose(PutSecret(secret))
         if stored is None:
             raise Unavailable("the key of the secrets was rotated during this call; try again")
+        self._end_workers_with(request.name)
         return self._info(stored)
 
     async def list_secrets(self, request: api.ListSecrets, caller: Caller) -> list[SecretInfo]:
@@ -38,6 +42,14 @@ class SecretService:
     async def delete_secret(self, request: api.DeleteSecret, caller: Caller) -> None:
         project_of(request.name)
         await self._proposer.propose(DeleteSecret(request.name))
+        self._end_workers_with(request.name)
+
+    def _end_workers_with(self, name: str) -> None:
+        """Remove the old value of a secret from the memory of executors. An executor that misses the message keeps
+        its idle worker processes until `keep_warm` has passed, but never gives them a call with another value."""
+        with suppress(NotLeader):  # the change is committed, so the request must not fail
+            leader = self._context.leader
+            leader.term.spawn(leader.dispatcher.send_deleted(pb.Deleted(secrets=[name])))
 
     async def rotate_secret_key(self, request: api.RotateSecretKey, caller: Caller) -> tuple[str, bool]:
         await self._context.read()

@@ -260,6 +260,7 @@ def assignment(
         stop=placement.stop,
         attempt=placement.attempt,
         failures=placement.failures,
+        losses=len(placement.lost_on),
         project=job.spec.project,
         job_key=job.key,
     )
