@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from random import Random
 from types import TracebackType
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from msgspec import Raw, Struct, msgpack
 
@@ -38,15 +38,13 @@ from tiflow.framework.port import (
     UPDATED,
     About,
     Envelope,
-    Handler,
-    Port,
     Report,
     Request,
     Response,
     Sample,
     WorkerRow,
 )
-from tiflow.framework.runtime import Outcome, run_member
+from tiflow.framework.runtime import Outcome, Runtime
 from tiflow.framework.simulated_loop import JumpingLoop
 from tiflow.framework.workers import WorkerView
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec
@@ -277,7 +275,7 @@ class Job:
     async def update(self, config: Mapping[str, Any]) -> None:
         """Replace the config, like `tiflow job update`. Raises InvalidArgument if the job master refuses it."""
         master, data = self._tasks[MASTER], msgpack.encode(dict(config))
-        if master.process is not None and master.process.handler is not None:
+        if master.process is not None:
             answer = await master.process.handler.on_request(Request(CHECK_UPDATE, "", body=data))
             if answer.status != 200:
                 raise InvalidArgument(f"config: {answer.body.decode()}")
@@ -323,13 +321,10 @@ class Job:
         if task.attempt != attempt or task.state != "placed":
             return
         about = About("job", 1, "test", task.kind, task.name, attempt, task.config, retry=task.spec.retry)
-        process = _Process(self, task, attempt)
-        task.process, task.state, task.started_s = process, "running", asyncio.get_running_loop().time()
-        rows = [self._row(other) for other in self._tasks.values() if other is not task] if not task.kind else None
+        rows = [self._row(other) for other in self._tasks.values() if other is not task and not task.kind]
         log = structlog.get_logger().bind(job="job", task=task.shown, attempt=attempt)
-        running = run_member(self._class_of(task), about, process.connect, rows, log)
-        process.work = asyncio.create_task(running)  # noqa: TID251  stands for a process
-        process.sent_rows = {row.name: row for row in rows or ()}
+        process = _Process(self, task, about, rows, log)
+        task.process, task.state, task.started_s = process, "running", asyncio.get_running_loop().time()
         self._notify_master(task)
         try:
             outcome = await process.work
@@ -395,7 +390,7 @@ class Job:
             return
         if state == "failed":
             self.error = f"its job master failed: {task.error}"
-        self._end_job({"succeeded": "succeeded", "failed": "failed"}.get(state, "canceled"))
+        self._end_job(state)
 
     @property
     def _closed(self) -> bool:
@@ -431,8 +426,7 @@ class Job:
         if task.process is None:
             self._end(task, Outcome(stopped=True))
             return
-        if task.process.handler is not None:
-            task.process.handler.on_stop(reason)
+        task.process.handler.on_stop(reason)
         self._start_background(self._kill_after_grace(task, task.process))
 
     async def _kill_after_grace(self, task: "_Task", process: "_Process") -> None:
@@ -467,14 +461,13 @@ class Job:
 
     def _start(self, spec: GroupSpec) -> None:
         if self._closed:
-            raise FailedPrecondition("job job takes no more workers")
+            raise FailedPrecondition("the job takes no more workers")
         if spec.name not in self._tasks:
             assert isinstance(spec.work, Framework)
             (config,) = msgpack.decode(spec.items[0], type=list[Raw])
             self._tasks[spec.name] = _Task(
                 spec.name, spec.work.kind, spec, bytes(config), spec.work.config, attempt=self._removed_attempt + 1
             )
-            self._place_all()
             self._update_job()
 
     def _stop(self, name: str, *, remove: bool) -> None:
@@ -494,14 +487,14 @@ class Job:
         del self._tasks[task.name]
         self._removed_attempt = max(self._removed_attempt, task.attempt)
 
-    def _receiver(self, name: str) -> "_Receiver":
+    def _receiver(self, name: str) -> "_Process":
         task = self._tasks.get(name)
         member = f"worker {name}" if name else "the job master"
         if task is None or task.state in _ENDED_STATES:
             raise NotFound(f"{member} has ended")
-        if task.process is None or task.process.handler is None:
-            raise Unavailable(f"{member} of job job is not running")
-        return _Receiver(task.process.handler, task.process.wait_for_reply)
+        if task.process is None:
+            raise Unavailable(f"{member} is not running")
+        return task.process
 
     # ---- updates for the job master
 
@@ -522,22 +515,12 @@ class Job:
 
     def _notify_master(self, task: "_Task") -> None:
         master = self._tasks[MASTER].process
-        if task.kind and master is not None and master.handler is not None:
+        if task.kind and master is not None:
             row = self._row(task)
             if master.sent_rows.get(row.name) != row:
                 master.sent_rows[row.name] = row
                 master.handler.on_rows((row,), ())
         self._start_background(self._notify())
-
-    def _catch_up(self, process: "_Process") -> None:
-        """Tell a new process what has happened since it was started."""
-        if process.task.process is not process or process.handler is None:
-            return
-        if process.task.stopping:
-            process.handler.on_stop(process.task.stopping)
-        if not process.task.kind:
-            for task in self._tasks.values():
-                self._notify_master(task)
 
     async def _notify(self) -> None:
         async with self._changed:
@@ -586,30 +569,17 @@ class _Task(Struct, eq=False):
         return self.name or "job master"
 
 
-class _Receiver(NamedTuple):
-    """A process that can receive messages and requests."""
-
-    handler: Handler
-    wait_for_reply: Callable[[Awaitable[Any]], Awaitable[Any]]
-
-
 class _Process:
     """One attempt of a member, and its port. After its death, its calls get no answers."""
 
-    work: "asyncio.Task[Outcome]"
-
-    def __init__(self, job: Job, task: _Task, attempt: int) -> None:
+    def __init__(self, job: Job, task: _Task, about: About, rows: Sequence[WorkerRow], log: Any) -> None:
         self.task = task
-        self.attempt = attempt
-        self.sent_rows: dict[str, WorkerRow] = {}
-        self.handler: Handler | None = None  #: None: the runtime has not connected yet
+        self.attempt = about.attempt
+        self.sent_rows = {row.name: row for row in rows}
         self._job = job
         self._dead: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def connect(self, handler: Handler) -> Port:
-        self.handler = handler
-        asyncio.get_running_loop().call_soon(self._job._catch_up, self)
-        return self
+        self.handler = Runtime(job._class_of(task), about, rows, lambda _: self, log)
+        self.work = asyncio.create_task(self.handler.run_attempt())  # noqa: TID251  stands for a process
 
     def die(self) -> None:
         if not self._dead.done():

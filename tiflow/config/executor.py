@@ -65,7 +65,6 @@ _OVERRIDES = SHARED_OVERRIDES | {
 class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The worker processes that run `python` tasks, one per slot."""
 
-    preload: tuple[str, ...] = ()  #: modules that each worker process imports before its first task
     tasks_max: int = 100_000  #: tasks after which a worker process is recycled; 0: unlimited
     #: growth of the resident memory after which a worker process is recycled
     growth_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("512MiB")
@@ -250,11 +249,6 @@ def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
     worker = config.worker
-    for module in worker.preload:
-        if not all(part.isidentifier() for part in module.split(".")):
-            raise InvalidArgument(
-                f'{where("worker.preload")} = {show(module)}: must be the name of a module, for example "json"'
-            )
     if worker.tasks_max < 0:
         raise InvalidArgument(f"{where('worker.tasks-max')} = {worker.tasks_max}: must be 0 (unlimited) or more")
     if config.limits.cgroup not in ("auto", "off") and not config.limits.cgroup.startswith("/"):

@@ -31,7 +31,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.server import Server
-from tiflow.exec.net.session import Identity, Session
+from tiflow.exec.net.session import Session
 from tiflow.exec.reports.journal import Journal
 from tiflow.exec.run.runner import Runner
 from tiflow.exec.run.thread_disk_limits import LimitEnforcer
@@ -39,6 +39,7 @@ from tiflow.exec.worker.main import Settings
 from tiflow.framework import types
 from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.python import versions
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.options import SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
@@ -270,10 +271,10 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     )
 
 
-def _identity(startup: Startup) -> Identity:
+def _identity(startup: Startup) -> pb.Hello:
     config = startup.config
     labels = {versions.LABEL: versions.PYTHON} | startup.sandbox.labels
-    return Identity(
+    return pb.Hello(
         uid=startup.uid,
         name=config.name,
         address=config.advertise_addr or config.addr,

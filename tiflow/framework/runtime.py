@@ -1,4 +1,4 @@
-"""Runs one attempt of a member: `run_member`.
+"""Runs one attempt of a member: `Runtime.run_attempt`.
 
 The whole attempt runs in one event loop. `run` is a task; hooks and messages are handled one at a time in other
 tasks; each receiver of messages has a task that sends them. The attempt ends with the first of these events: `run`
@@ -60,27 +60,16 @@ class Outcome(Struct, frozen=True):
     stopped: bool = False  #: whether the attempt ended because it was told to stop
 
 
-async def run_member(
-    cls: type[Member],
-    about: About,
-    connect: Callable[[Handler], Port],
-    rows: Sequence[WorkerRow] | None,
-    log: Any,
-) -> Outcome:
-    """Run a member until the attempt ends.
+class Runtime:
+    """One attempt of a member. It implements `Handler` and the methods of `Member`.
 
     Args:
         cls: Class of the member.
         about: Identity and configuration of the member.
+        rows: All workers of a job master.
         connect: Returns the port. The handler may be called from then on.
-        rows: All workers of a job master; None for a worker.
         log: A logger, bound with the identity of the member.
     """
-    return await Runtime(cls, about, rows or (), connect, log).run_attempt()
-
-
-class Runtime:
-    """The implementation of `Handler` and of the methods of `Member`."""
 
     def __init__(
         self,

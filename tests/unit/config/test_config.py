@@ -203,7 +203,6 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
         ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
         ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "64KiB"]),
-        ("[worker]\npreload = ['a b']", {}, ['worker.preload = "a b"', "must be the name of a module"]),
         ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "0 (unlimited)"]),
         ("[worker]\ngrowth-max = '1XB'", {}, ['worker.growth-max = "1XB"', "is not a size"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),

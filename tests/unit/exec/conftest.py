@@ -149,7 +149,6 @@ def leak(mib):
 def leave_daemon(path):  # in its own session and without an environment; its parent process exits
     subprocess.run(["sh", "-c", 'env -i "$(command -v setsid)" sleep 60 & echo $! >"$0"', path], check=True)
     return os.getpid()
-def is_imported(name): return name in sys.modules
 def litter(i):
     names, place = os.listdir(), os.getcwd()
     open("a", "w").close(); os.makedirs("b/c"); os.symlink("/", "root")

@@ -41,15 +41,16 @@ async def test_a_job_master_starts_with_the_rows_of_all_its_workers():
         WorkerRow(f"w/{number}", "worker", "running", 1, status=b"x" * STATUS_BYTES_MAX) for number in range(1_500)
     )
     about = About("j", 1, "t", "", "", 2, b"")
-    begin = member_protocol.Begin(about, "master", 0, "", ResultWriter("/d", 1), rows)
+    begin = member_protocol.Begin(about, "master", 0, "", ResultWriter("/d", 1))
 
     process: Any = _Process()
-    for note in member_protocol.in_frames(begin):
+    for note in (*member_protocol.in_frames(rows), begin):
         assert not process._begun.done()
         assert len(msgpack.encode(note)) < member_protocol.FRAME_BYTES_MAX
         process._handle_note(note)
 
     assert await process._begun == begin
+    assert tuple(process._first_rows) == rows
 
 
 QUIET = """

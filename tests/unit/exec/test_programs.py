@@ -30,7 +30,8 @@ async def test_output_that_is_left_in_the_pipes_is_read_after_the_process_has_en
     command.close()
 
     assert (tmp_path / "logs/1/g/0.1.out").read_bytes() == b"x" * written
-    command.close_child_fds()
+    for fd in command.child_fds:
+        os.close(fd)
 
 
 async def test_a_process_that_was_not_killed_and_keeps_writing_delays_nothing(
@@ -55,4 +56,5 @@ async def test_a_process_that_was_not_killed_and_keeps_writing_delays_nothing(
     command.close()
 
     assert (tmp_path / "logs/1/g/0.1.out").read_bytes().startswith(b"last output")
-    command.close_child_fds()
+    for fd in command.child_fds:
+        os.close(fd)

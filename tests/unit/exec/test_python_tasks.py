@@ -1,7 +1,9 @@
 """A real executor with a fake leader: Python tasks, and the worker processes that run them."""
 
+import asyncio
 import gzip
 import hashlib
+import os
 import signal
 
 import grpc
@@ -9,7 +11,7 @@ import grpc.aio
 import pytest
 from msgspec import msgpack
 
-from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
+from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descendants
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.exec.worker import main as worker
 from tiflow.exec.worker import streams
@@ -323,31 +325,21 @@ async def test_a_worker_process_that_grew_is_recycled(start, leader, tasks):
     assert leader.results(1)[0] == leader.results(2)[0] != leader.results(3)[0]
 
 
-async def test_modules_to_preload_are_imported_before_the_first_task(start, leader, tasks):
-    executor = await start(leader, slots=2, worker={"preload": ["colorsys", "no_such_module"]})
-    log = executor.data_dir / "logs/workers.log"
-    await eventually(lambda: log.exists() and log.read_text().count("No module named") == 2)
+async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeout_of_a_task(start, leader, tasks):
+    executor = await start(leader)
+    await eventually(lambda: descendants(executor.guardian))
+    clean = descendants(executor.guardian)
+    for pid in clean:
+        os.kill(pid, signal.SIGSTOP)
 
-    leader.assign(python(1, "tasks:is_imported", path=[tasks], items=msgpack.encode(["colorsys"])))
-    leader.assign(python(2, "tasks:is_imported", path=[tasks], items=msgpack.encode(["tabnanny"])))
-    await leader.until(lambda: len(leader.ends()) == 2)
+    leader.assign(python(1, "tasks:pid", path=[tasks], timeout_ms=TASK_TIMEOUT_MS))
+    await asyncio.sleep(TASK_TIMEOUT_MS / 1_000 + 0.5)
+    assert not leader.ends()
+    for pid in clean:
+        os.kill(pid, signal.SIGCONT)
+    await leader.until(leader.ends)
 
-    assert (leader.results(1)[0], leader.results(2)[0]) == (True, False)
-
-
-async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeout_of_a_task(
-    start, leader, tasks, monkeypatch
-):
-    (tasks / "slow_import.py").write_text(f"import time; time.sleep({TASK_TIMEOUT_MS / 1_000 + 0.5})")
-    monkeypatch.setenv("PYTHONPATH", str(tasks))
-    await start(leader, worker={"preload": ["slow_import"], "tasks-max": 1})
-
-    leader.assign(python(1, "tasks:same", 2, path=[tasks], timeout_ms=TASK_TIMEOUT_MS))
-    leader.assign(python(2, "tasks:hang_at_5", 6, start=5, path=[tasks], timeout_ms=TASK_TIMEOUT_MS))
-    await leader.until(lambda: len(leader.ends()) == 3)
-
-    assert leader.results(1) == {0: 0, 1: 1}
-    assert leader.ends()[2, 5].error == TIMED_OUT
+    assert leader.ends()[1, 0].kind == "succeeded"
 
 
 async def test_the_grandchild_process_of_a_task_keeps_its_open_files(start, leader, tasks, tmp_path):

@@ -12,8 +12,9 @@ from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import FakeLeader
 from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.net.gate import Gate
-from tiflow.exec.net.session import Identity, Session
+from tiflow.exec.net.session import Session
 from tiflow.exec.run.step_calls import StepCalls
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.server import Connections
 
 GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
@@ -34,7 +35,7 @@ def idle_runner() -> Any:
 
 def session_with(leader: FakeLeader, runner: Any, data_dir: Path, **parts: Any) -> Session:
     context = context_in(data_dir, config=ExecutorConfig(join=(leader.address,)), **parts)
-    identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
+    identity = pb.Hello(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
     return Session(context, identity, runner, GATE, Random(1))
 
 

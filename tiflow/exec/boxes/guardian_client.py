@@ -105,9 +105,9 @@ class GuardianClient:
         """Send the settings of worker processes. Must be called before the first one starts."""
         self._send(protocol.SetUpWorkers(settings))
 
-    def start_worker(self, token: str, box: Box, fds: Sequence[int], *, preloads: bool = True) -> None:
+    def start_worker(self, token: str, box: Box, fds: Sequence[int]) -> None:
         """Start a worker process; see `Guardian._start_worker` in `tiflow.exec.guardian.server`."""
-        self._send(protocol.StartWorker(token, box.spec, preloads), fds)
+        self._send(protocol.StartWorker(token, box.spec), fds)
 
     def start_command(self, command: protocol.StartCommand, fds: Sequence[int], secrets: Mapping[str, str]) -> None:
         """Start a program; see `Guardian._start_command` in `tiflow.exec.guardian.server`. `secrets` are further

@@ -46,7 +46,6 @@ class StartWorker(Message, frozen=True):
 
     token: str
     box: BoxSpec
-    preloads: bool = True  #: whether it imports the modules in `Settings.preload`
 
 
 class Unpack(Struct, frozen=True):

@@ -27,6 +27,7 @@ from functools import partial
 from typing import Never
 
 import msgspec
+from msgspec.structs import replace
 
 from tiflow.base import stderr
 from tiflow.base.files import memory_file
@@ -335,7 +336,7 @@ class Guardian:
         self._sandbox.enter(request.box)
         self._sandbox.close()
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
-        settings = self._settings.of(token, box, cgroup, lent, preloads=request.preloads)
+        settings = replace(self._settings, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
         worker.serve(fds[0], fds[1], settings)
 
     # ---- end of processes

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from tiflow.exec.linux import procs
+
 PID_MAX = 1 << 22  #: highest process id of Linux
 FREE_MEMORY_MIN = 0.1  #: share of the memory below which it is short
 #: for cgroups of versions 2 and 1: the limit, the usage, and the prefix of the counters in memory.stat
@@ -41,10 +43,10 @@ def detect(root: str | Path = "/") -> Capacity:
         quota = _cpu_quota_milli(directory)
         if quota is not None:
             cpu_milli = min(cpu_milli, quota)
-    memory_bytes = _counter(root / "proc/meminfo", "MemTotal:") * 1_024
+    memory_bytes = procs.counter(root / "proc/meminfo", "MemTotal:") * 1_024
     for directory in _cgroups(root, "memory"):
         for name in ("memory.max", "memory.limit_in_bytes"):
-            text = _text(directory / name)
+            text = procs.text(directory / name)
             if text.isdigit():
                 memory_bytes = min(memory_bytes, int(text)) if memory_bytes else int(text)
     return Capacity(max(1, cpu_milli), memory_bytes)
@@ -55,19 +57,19 @@ def is_memory_short(root: str | Path = "/") -> bool:
     meminfo = Path(root, "proc/meminfo")
     for directory in _cgroups(Path(root), "memory"):
         for limit_file, usage_file, prefix in _MEMORY_FILES:
-            limit, usage = _text(directory / limit_file), _text(directory / usage_file)
+            limit, usage = procs.text(directory / limit_file), procs.text(directory / usage_file)
             if limit.isdigit() and usage.isdigit():
-                cached = sum(_counter(directory / "memory.stat", prefix + kind) for kind in _CACHES)
+                cached = sum(procs.counter(directory / "memory.stat", prefix + kind) for kind in _CACHES)
                 if int(limit) - int(usage) + cached < FREE_MEMORY_MIN * int(limit):
                     return True
-    return _counter(meminfo, "MemAvailable:") < FREE_MEMORY_MIN * _counter(meminfo, "MemTotal:")
+    return procs.counter(meminfo, "MemAvailable:") < FREE_MEMORY_MIN * procs.counter(meminfo, "MemTotal:")
 
 
 def oom_kills(root: str | Path = "/") -> int:
     """Return how many processes of this cgroup the kernel has killed because memory ran out; 0 if that is unknown."""
     for directory in _cgroups(Path(root), "memory"):
         for name in ("memory.events", "memory.oom_control"):
-            for line in _text(directory / name).splitlines():
+            for line in procs.text(directory / name).splitlines():
                 key, _, value = line.partition(" ")
                 if key == "oom_kill":
                     return int(value)
@@ -76,15 +78,15 @@ def oom_kills(root: str | Path = "/") -> int:
 
 def threads(root: str | Path = "/") -> int:
     """Return the number of threads on the whole machine; 0: unknown."""
-    total = _text(Path(root, "proc/loadavg")).partition("/")[2].partition(" ")[0]
+    total = procs.text(Path(root, "proc/loadavg")).partition("/")[2].partition(" ")[0]
     return int(total) if total.isdigit() else 0
 
 
 def threads_max(root: str | Path = "/") -> int:
     """Return how many threads and processes this executor's user or container may have in total."""
     root = Path(root)
-    found = [_text(root / f"proc/sys/kernel/{name}") for name in ("pid_max", "threads-max")]
-    found += [_text(directory / "pids.max") for directory in _cgroups(root, "pids")]
+    found = [procs.text(root / f"proc/sys/kernel/{name}") for name in ("pid_max", "threads-max")]
+    found += [procs.text(directory / "pids.max") for directory in _cgroups(root, "pids")]
     soft, _ = resource.getrlimit(resource.RLIMIT_NPROC)
     limits = [int(text) for text in found if text.isdigit()]
     if soft != resource.RLIM_INFINITY:
@@ -98,31 +100,23 @@ def own_cgroup(root: str | Path = "/") -> Path | None:
 
 
 def _cpu_quota_milli(directory: Path) -> int | None:
-    quota, _, period = _text(directory / "cpu.max").partition(" ")  # version 2
+    quota, _, period = procs.text(directory / "cpu.max").partition(" ")  # version 2
     if not quota:
-        quota, period = _text(directory / "cpu.cfs_quota_us"), _text(directory / "cpu.cfs_period_us")
+        quota, period = procs.text(directory / "cpu.cfs_quota_us"), procs.text(directory / "cpu.cfs_period_us")
     if quota.isdigit() and period.isdigit() and int(period):
         return int(quota) * 1_000 // int(period)
     return None  # "max", -1, or missing
-
-
-def _counter(path: Path, name: str) -> int:
-    """Return the number after `name` in a file with one counter per line; 0 if there is none."""
-    for line in _text(path).splitlines():
-        if line.startswith(f"{name} "):
-            return int(line.split()[1])
-    return 0
 
 
 def _cgroups(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroups and their ancestors: of version 2, and, if `controller` is not
     empty, of that controller in version 1."""
     paths = {}
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    for line in procs.text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         for name in controllers.split(",") if controllers else ("",):
             paths[name] = path
-    for line in _text(root / "proc/self/mountinfo").splitlines():
+    for line in procs.text(root / "proc/self/mountinfo").splitlines():
         fields, _, filesystem = line.partition(" - ")
         kind, _, options = filesystem.split(" ", 2)
         wanted = "" if kind == "cgroup2" else controller
@@ -140,13 +134,6 @@ def _cgroups(root: Path, controller: str) -> Iterator[Path]:
         while directory != top and top in directory.parents:
             directory = directory.parent
             yield directory
-
-
-def _text(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except OSError:
-        return ""
 
 
 def attempt_threads_max(configured: int) -> int:

@@ -93,13 +93,13 @@ def _is_delegated(cgroup: Path) -> bool:
 def _enable_controllers(parent: Path) -> list[str]:
     """Enable limits on memory, and on processes if possible, for the cgroups below `parent`. Return the enabled
     controllers; none if there is no memory controller."""
-    available = _read(parent / "cgroup.controllers").split()
+    available = procs.text(parent / "cgroup.controllers").split()
     if "memory" not in available:
         return []
-    enabled = _read(parent / "cgroup.subtree_control").split()
+    enabled = procs.text(parent / "cgroup.subtree_control").split()
     if "memory" in enabled:
         return [name for name in _CONTROLLERS if name in enabled]
-    pids = _read(parent / "cgroup.procs").split()
+    pids = procs.text(parent / "cgroup.procs").split()
     if pids and (parent / "cgroup.type").exists():
         if pids != [str(os.getpid())]:
             raise Unusable(
@@ -255,29 +255,14 @@ def _remove(path: str) -> bool:
 
 
 def _usage(path: str) -> Usage:
-    limit = _read(f"{path}/memory.max")
-    peak = _read(f"{path}/memory.peak")  # since Linux 5.19
+    limit = procs.text(f"{path}/memory.max")
+    peak = procs.text(f"{path}/memory.peak")  # since Linux 5.19
     return Usage(
-        _value(f"{path}/cpu.stat", "usage_usec"),
+        procs.counter(f"{path}/cpu.stat", "usage_usec"),
         int(peak) if peak.isdigit() else 0,
-        _value(f"{path}/memory.events", "oom_kill") > 0,
+        procs.counter(f"{path}/memory.events", "oom_kill") > 0,
         int(limit) if limit.isdigit() else 0,
     )
-
-
-def _value(path: str, key: str) -> int:
-    for line in _read(path).splitlines():
-        name, _, value = line.partition(" ")
-        if name == key:
-            return int(value)
-    return 0
-
-
-def _read(path: str | Path) -> str:
-    try:
-        return procs.read(os.fspath(path)).decode().strip()
-    except OSError:
-        return ""
 
 
 def _write(path: str | Path, text: str) -> None:

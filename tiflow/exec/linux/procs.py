@@ -170,6 +170,22 @@ def read(path: str) -> bytes:
         os.close(fd)
 
 
+def text(path: str | os.PathLike[str]) -> str:
+    """Return the content of a file below /proc or /sys, without surrounding space; "" if it cannot be read."""
+    try:
+        return os.fsdecode(read(os.fspath(path))).strip()
+    except OSError:
+        return ""
+
+
+def counter(path: str | os.PathLike[str], key: str) -> int:
+    """Return the number after `key` in a file with one counter per line; 0 if there is none."""
+    for line in text(path).splitlines():
+        if line.startswith(f"{key} "):
+            return int(line.split()[1])
+    return 0
+
+
 def name(pid: int) -> str:
     """Return the name and pid for messages. (Reading the command line could block if the process hangs.)"""
     try:

@@ -15,13 +15,12 @@ from msgspec.structs import replace
 
 from tiflow.base import shared_store
 from tiflow.daemon.log import recent_lines
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable, redact
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, redact
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
 from tiflow.exec.data.lineage import histories_set_aside
 from tiflow.exec.guardian import protocol
 from tiflow.exec.run.members import Members
-from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
@@ -42,7 +41,9 @@ _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 
 
 class Server(ExecutorServicer):  # type: ignore[misc]
-    """The gRPC service. `tls` and `cgroup_mode` are shown to operators who inspect this host."""
+    """The gRPC service. `GuardedServer` sends the TiflowErrors of its methods to the caller.
+
+    `tls` and `cgroup_mode` are shown to operators who inspect this host."""
 
     def __init__(
         self, context: ExecutorContext, members: Members, blobs: Store, tls: Tls | None, cgroup_mode: str
@@ -58,7 +59,6 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._recent = context.recent_output
         self._agent = context.agent
         self._attempts = context.ended_attempts
-        self._boxes = context.boxes
         self._guardian = context.guardian
         self._members = members
         self._blobs = blobs
@@ -67,34 +67,23 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
 
     async def Deliver(self, request: pb.DeliverRequest, context: _Context) -> pb.DeliverReply:
-        try:
-            await self._members.deliver(request)
-        except TiflowError as error:
-            await status.abort(context, error)
+        await self._members.deliver(request)
         return pb.DeliverReply()
 
     async def AskMember(self, request: pb.AskMemberRequest, context: _Context) -> pb.AskMemberReply:
-        try:
-            return await self._members.ask(request)
-        except TiflowError as error:
-            await status.abort(context, error)
+        return await self._members.ask(request)
 
     async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
-        try:
-            return pb.Chunk(data=await self._attempts.read(request))
-        except TiflowError as error:
-            await status.abort(context, error)
+        return pb.Chunk(data=await self._attempts.read(request))
 
     async def ReadItems(self, request: pb.ReadItemsRequest, context: _Context) -> pb.ReadItemsReply:
         """Read items in a helper process, which is killed at the deadline of the call."""
         try:
             async with self._item_readers:
                 items = await self._read_items(request.glob, request.file)
-            return pb.ReadItemsReply(items=items_encode(items))
         except OSError as error:
-            await status.abort(context, Unavailable(f"the items cannot be read: {error}"))
-        except TiflowError as error:
-            await status.abort(context, error)
+            raise Unavailable(f"the items cannot be read: {error}") from None
+        return pb.ReadItemsReply(items=items_encode(items))
 
     async def _read_items(self, pattern: str, file: str) -> list[str]:
         """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
@@ -111,32 +100,25 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             self._boxes.release(box, may_run=may_run)
 
     async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        check_id("group", request.group)  # it becomes part of a path
+        task = (self._data_dir, request.job_uid, request.group, request.index, request.attempt)
         try:
-            group = request.group
-            check_id("group", group)  # it becomes part of a path
-            task = (self._data_dir, request.job_uid, group, request.index, request.attempt)
-            try:
-                if request.file:
-                    file = outputs.open_kept(layout.files_path(*task), request.file)
-                else:
-                    file = outputs.open_kept(*os.path.split(layout.result_path(*task)))
-            except (FileNotFoundError, PermissionError):
-                what = f"file {request.file}" if request.file else "result"
-                raise NotFound(
-                    f"{what} of task {request.index} of group {group} of the job with uid {request.job_uid}, attempt"
-                    f" {request.attempt}, not found on this executor"
-                ) from None
-        except TiflowError as error:
-            await status.abort(context, error)
+            if request.file:
+                file = outputs.open_kept(layout.files_path(*task), request.file)
+            else:
+                file = outputs.open_kept(*os.path.split(layout.result_path(*task)))
+        except (FileNotFoundError, PermissionError):
+            what = f"file {request.file}" if request.file else "result"
+            raise NotFound(
+                f"{what} of task {request.index} of group {request.group} of the job with uid {request.job_uid},"
+                f" attempt {request.attempt}, not found on this executor"
+            ) from None
         with file:
             while data := file.read(CHUNK_BYTES):
                 yield pb.Chunk(data=data)
 
     async def FetchStored(self, request: pb.StoredRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
-        try:
-            data = await asyncio.get_running_loop().run_in_executor(self._store_reader, self._stored, request)
-        except TiflowError as error:
-            await status.abort(context, error)
+        data = await asyncio.get_running_loop().run_in_executor(self._store_reader, self._stored, request)
         for start in range(0, len(data), CHUNK_BYTES):
             yield pb.Chunk(data=data[start : start + CHUNK_BYTES])
 
@@ -164,14 +146,10 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
-        try:
-            group = request.group
-            check_id("group", group)  # it becomes part of a path
-            streams = _streams(request.stream)
-            attempt = self._attempt(request)
-        except TiflowError as error:
-            await status.abort(context, error)
-        task = (request.job_uid, group, request.index, attempt)
+        check_id("group", request.group)  # it becomes part of a path
+        streams = _streams(request.stream)
+        attempt = self._attempt(request)
+        task = (request.job_uid, request.group, request.index, attempt)
         readers = [(stream, logs.LogReader(logs.log_path(self._data_dir, *task, stream))) for stream in streams]
         for stream, reader in readers:
             if stream in request.offsets:

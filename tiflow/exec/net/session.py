@@ -9,7 +9,7 @@ If the executor cannot reach the leader, another master relays the stream until 
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from math import ceil
 from random import Random
 from typing import Any, TypeAlias
@@ -17,7 +17,6 @@ from typing import Any, TypeAlias
 import grpc
 import grpc.aio
 import structlog
-from msgspec import Struct
 
 from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
@@ -73,20 +72,6 @@ _REFUSALS: dict[str, type[errors.TiflowError]] = {
 }
 
 
-class Identity(Struct, frozen=True):
-    """Properties that an executor registers with."""
-
-    uid: str
-    name: str
-    address: str
-    slots: int
-    labels: Mapping[str, str] = {}
-    capacity: Mapping[str, int] = {}
-    version: str = ""
-    location: str = ""  #: see `tiflow.exec.data.location`
-    machine: str = ""  #: see `tiflow.store.holder.machine`
-
-
 class _Redirect(Exception):
     """This master is not the leader; `str` is the address of the leader, or empty."""
 
@@ -108,23 +93,18 @@ async def _connected_or_failed(channel: grpc.aio.Channel) -> None:
         state = channel.get_state(try_to_connect=True)
 
 
-def _is_same_place(old: pb.Hello, new: Identity) -> bool:
-    """Whether the start of this executor proves that the old one has exited."""
-    return old.location == new.location
-
-
 class Session:
     """Keeps one stream with the leader until `close`. `run` returns after that, or raises a permanent error."""
 
-    def __init__(self, context: ExecutorContext, identity: Identity, runner: Runner, gate: Gate, rng: Random) -> None:
+    def __init__(self, context: ExecutorContext, identity: pb.Hello, runner: Runner, gate: Gate, rng: Random) -> None:
         self._context = context
         self._gate = gate
         self._secret_files = context.config.secrets.files
-        self._identity = identity
+        self._identity = identity  #: the fields of each hello that never change
         self._journal = context.journal
         self._old_journal = journal.read(self._journal.path)  #: of a previous incarnation whose end was not reported
         author = self._old_journal[0]
-        if author is not None and not _is_same_place(author, identity):
+        if author is not None and author.location != identity.location:
             self._old_journal = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
         self._job_data = JobData(context, runner.workers, runner.preparer.blobs.store)
@@ -313,26 +293,18 @@ class Session:
         self._context.cluster.authorities = access.authorities
 
     def _hello(self) -> pb.Hello:
-        identity = self._identity
-        return pb.Hello(
-            uid=identity.uid,
+        hello = pb.Hello(
             boot_id=self._boot_id,
             incarnation=self._incarnation,
-            name=identity.name,
-            address=identity.address,
-            slots=identity.slots,
-            labels=dict(identity.labels),
-            capacity=dict(identity.capacity),
-            version=identity.version,
             held=self._agent.held(),
             cluster_id=self._cluster_id,
             draining=self._agent.draining,
-            location=identity.location,
-            machine=identity.machine,
             reads_more=True,
             key=self._gate.key,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
         )
+        hello.MergeFrom(self._identity)
+        return hello
 
     def _last_hello(self) -> pb.Hello:
         """Return the message that ends the incarnation if this process dies."""

@@ -12,6 +12,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     python              the driver of Python tasks
     worker_pool         forks, reuses and ends worker processes
     worker_process      the agent's end of one worker process: its socket, shared memory and output
+    pipes               reads the stdout and stderr of a process of any kind
     step_calls          passes the requests of workflows to the leader
     result_copies       brings a durable result to two machines before its task is reported
     output_files        collects the output files of tasks whose processes have exited

@@ -198,15 +198,15 @@ class Members:
                         member.liveness.give_up("")  # a thread that hangs would keep the process alive
 
         opened = await Link.open(member.sock, on_ask, on_note, member_protocol.VALUES_MAX)
-        rows = await self._rows_for(member) if member.is_master else None
+        rows = await self._rows_for(member) if member.is_master else ()
         member.link = opened
-        for note in member_protocol.in_frames(self._begin(member, rows)):
+        for note in (*member_protocol.in_frames(rows), self._begin(member)):
             opened.tell(note)
         if member.stopping:
             opened.tell(member_protocol.Stop(member.stopping))
         await opened.run()
 
-    def _begin(self, member: MemberProcess, rows: tuple[WorkerRow, ...] | None) -> member_protocol.Begin:
+    def _begin(self, member: MemberProcess) -> member_protocol.Begin:
         assignment, work = member.run.assignment, member.work
         return member_protocol.Begin(
             about=About(
@@ -225,7 +225,6 @@ class Members:
             index=member.run.start,
             entry=self._entries.get(work.type, ""),
             result_writer=self._context.settings.result_writer(member.box.path),
-            rows=rows,
         )
 
     async def _rows_for(self, member: MemberProcess) -> tuple[WorkerRow, ...]:

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import errno
-import fcntl
 import itertools
 import os
 import signal
@@ -13,10 +12,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from tiflow.exec.agent.actions import Perform, Run
-from tiflow.exec.agent.mask import Mask
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import logs
 from tiflow.exec.data.logs import LastLine
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, is_out_of_room
 from tiflow.exec.guardian.protocol import (
@@ -28,9 +25,9 @@ from tiflow.exec.guardian.protocol import (
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.pipes import OutputPipes, open_log
+from tiflow.exec.worker import streams
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Result
-
-_PIPE_BYTES = 1 << 16
 
 
 class ProgramProcess:
@@ -45,28 +42,14 @@ class ProgramProcess:
         self.work_dir = self.box.work_dir
         self._boxes = context.boxes
         self.last_line = LastLine()
-        self._masks: dict[int, Mask] = {}  #: by descriptor of the read end
-        self._pipes: dict[int, logs.BoundedLog] = {}  #: by descriptor of the read end
-        self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
-        self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
-        assignment = run.assignment
+        self._masks = [run.assignment.mask() for _ in streams.NAMES]
+        self._logs = [open_log(context, run, run.start, stream) for stream in streams.NAMES]
+        self._pipes = OutputPipes(self._copy)
+        self.child_fds = [*self._pipes.write_ends]  #: for the guardian
         self.has_room = False  #: whether the directory exists; if not, the program fails to start with a message
         with task_user.file_access(self.box.uid), contextlib.suppress(OSError):
             os.mkdir(self.work_dir)
             self.has_room = True
-        data_dir, log_bytes_max = context.data_dir, context.settings.log_bytes_max
-        log_bytes_max = min(log_bytes_max, assignment.spec.limits.output_bytes or log_bytes_max)
-        for stream in logs.STREAMS:
-            path = logs.log_path(
-                data_dir, assignment.job_uid, assignment.group, run.start, assignment.attempt, stream
-            )
-            read_end, write_end = os.pipe2(os.O_CLOEXEC)
-            os.set_blocking(read_end, False)
-            self._pipes[read_end] = logs.BoundedLog(path, log_bytes_max)
-            self._logs.append(self._pipes[read_end])
-            self._masks[read_end] = assignment.mask()
-            self.child_fds.append(write_end)
-            asyncio.get_running_loop().add_reader(read_end, self._copy, read_end)
 
     @property
     def start_dir(self) -> str:
@@ -82,11 +65,6 @@ class ProgramProcess:
         paths = [one.path for one in task.packs if not one.stop or one.start <= index < one.stop]
         return Unpack(paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs))
 
-    def close_child_fds(self) -> None:
-        """Close the descriptors that the guardian has received."""
-        for fd in self.child_fds:
-            os.close(fd)
-
     def note(self, text: str) -> None:
         """Add a line to the stderr log."""
         self._logs[-1].write(f"{text}\n".encode(errors="backslashreplace"))
@@ -98,19 +76,10 @@ class ProgramProcess:
         self._boxes.release(self.box, may_run=may_run)
 
     def read_remaining(self) -> None:
-        """Read the remaining output and close the pipes. At most the capacity of a pipe is read, because a daemon
-        that the command has started may still write."""
-        for fd in self._pipes:
-            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
-            while left > 0:
-                size = self._copy(fd)
-                if not size:
-                    break
-                left -= size
-            self._log(fd, self._masks[fd].flush())
-            asyncio.get_running_loop().remove_reader(fd)
-            os.close(fd)
-        self._pipes.clear()
+        """Read the remaining output and close the pipes."""
+        self._pipes.close()
+        for number, mask in enumerate(self._masks):
+            self._log(number, mask.flush())
 
     def has_left_files(self) -> bool:
         """Return whether the working directory has files; otherwise remove it."""
@@ -120,26 +89,21 @@ class ProgramProcess:
             return error.errno == errno.ENOTEMPTY
         return False
 
-    def _copy(self, fd: int) -> int:
+    def _copy(self, number: int) -> int:
         """Copy available output to the log. Return the number of bytes."""
-        try:
-            data = os.read(fd, _PIPE_BYTES)
-        except BlockingIOError:
-            return 0
-        if not data:
-            asyncio.get_running_loop().remove_reader(fd)
-            return 0
-        self._log(fd, self._masks[fd].feed(data))
-        if self._pipes[fd] is self._logs[0]:
-            self._on_stdout(data)
+        data = self._pipes.read(number)
+        if data:
+            self._log(number, self._masks[number].feed(data))
+            if streams.NAMES[number] == "stdout":
+                self._on_stdout(data)
         return len(data)
 
     def _on_stdout(self, data: bytes) -> None:
         """Receive a part of stdout in which secrets are not masked."""
 
-    def _log(self, fd: int, data: bytes) -> None:
-        self._pipes[fd].write(data)
-        if self._pipes[fd] is self._logs[1]:
+    def _log(self, number: int, data: bytes) -> None:
+        self._logs[number].write(data)
+        if streams.NAMES[number] == "stderr":
             self.last_line.write(data)
 
 
@@ -231,7 +195,8 @@ class ProgramDriver(Driver[P]):
             unpack=process.files_to_unpack(),
         )
         self._context.guardian.start_command(command, process.child_fds, run.assignment.secrets)
-        process.close_child_fds()
+        for fd in process.child_fds:
+            os.close(fd)
 
     # ---- ending
 

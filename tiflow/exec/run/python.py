@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from itertools import groupby
 
 import structlog
 
@@ -9,6 +10,7 @@ from tiflow.exec.agent.actions import Action, Perform, Run
 from tiflow.exec.agent.outbox import Used
 from tiflow.exec.boxes.pool import clear
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data.results import End
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
@@ -20,7 +22,6 @@ from tiflow.exec.run.worker_pool import WorkerPool
 from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.exec.worker.main import Damaged
 from tiflow.spec.failures import cut
-from tiflow.spec.model import Result
 
 log = structlog.get_logger()
 
@@ -85,45 +86,44 @@ class PythonDriver(Driver[WorkerProcess]):
         if worker.lacks_room:
             agent.end_time_limit(slot, run.number)
         actions: list[Action] = []
-        results: list[Result] = []
-        run_us = cpu_us = memory_bytes = 0
-        for end in ends:
-            if end.result is not None:
-                results.append(end.result)
-                run_us += end.run_us
-                cpu_us += end.cpu_us
-                memory_bytes = max(memory_bytes, end.memory_bytes)
+        for has_succeeded, consecutive in groupby(ends, lambda end: end.result is not None):
+            if has_succeeded:
+                actions += self._report_successes(run, list(consecutive))
                 continue
-            if results:
-                actions += agent.succeeded(
-                    slot, run.number, results, run_us, now(), cpu_us=cpu_us, memory_bytes=memory_bytes
-                )
-                results = []
-                run_us = cpu_us = memory_bytes = 0
-            used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
-            if end.stopped:
-                actions += agent.stopped(slot, run.number, end.run_us, now(), leaves=end.leaves, **used)
-            else:
-                actions += agent.failed(
-                    slot,
-                    run.number,
-                    end.error,
-                    end.final,
-                    end.run_us,
-                    now(),
-                    exception=end.exception,
-                    exit_code=end.exit_code,
-                    **used,
-                )
-                self._log_failure(run, end.error)
-        if results:
-            actions += agent.succeeded(
-                slot, run.number, results, run_us, now(), cpu_us=cpu_us, memory_bytes=memory_bytes
-            )
+            for end in consecutive:
+                actions += self._report_failure(run, end)
         if done and not (worker.is_persisting or worker.holds_back_end):
             self.workers.batch_ended(slot)
             actions += agent.batch_ended(slot, run.number, now())
         return actions
+
+    def _report_successes(self, run: Run, ends: list[End]) -> list[Action]:
+        return self._agent.succeeded(
+            run.slot,
+            run.number,
+            [end.result for end in ends if end.result is not None],
+            sum(end.run_us for end in ends),
+            now(),
+            cpu_us=sum(end.cpu_us for end in ends),
+            memory_bytes=max(end.memory_bytes for end in ends),
+        )
+
+    def _report_failure(self, run: Run, end: End) -> list[Action]:
+        used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
+        if end.stopped:
+            return self._agent.stopped(run.slot, run.number, end.run_us, now(), leaves=end.leaves, **used)
+        self._log_failure(run, end.error)
+        return self._agent.failed(
+            run.slot,
+            run.number,
+            end.error,
+            end.final,
+            end.run_us,
+            now(),
+            exception=end.exception,
+            exit_code=end.exit_code,
+            **used,
+        )
 
     # ---- ends of processes
 

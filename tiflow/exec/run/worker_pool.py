@@ -11,6 +11,7 @@ left child processes or threads running.
 
 import asyncio
 import contextlib
+import os
 import socket
 from collections.abc import Callable, Collection, Set
 
@@ -42,7 +43,6 @@ class WorkerPool:
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._context = context
         self._guardian = context.guardian
-        self._settings = context.settings
         self._slots = context.agent.slots
         self._on_ends = on_ends
         self._clean: list[WorkerProcess] = []  #: oldest first
@@ -51,7 +51,7 @@ class WorkerPool:
         self._kill_timers: dict[str, asyncio.TimerHandle] = {}  #: of those that were not killed yet, oldest first
         self.forked = 0
         self._refilling: asyncio.TimerHandle | None = None
-        self._guardian.set_up_workers(self._settings)
+        self._guardian.set_up_workers(context.settings)
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Run a batch in an idle process of its program, or in a clean one."""
@@ -85,10 +85,6 @@ class WorkerPool:
     def _take_clean(self, assignment: Assignment) -> WorkerProcess:
         while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
             self._end(self._clean.pop(0))
-        spec = assignment.spec
-        # native code cannot be unloaded, and reads its variables only once
-        if self._settings.preload and (spec.packages is not None or spec.env or spec.threads):
-            return self._fork(preloads=False, gid=assignment.gid)
         if assignment.gid or not self._clean:  # clean processes have given up the right to join a group
             return self._fork(gid=assignment.gid)
         return self._clean.pop(0)
@@ -103,14 +99,15 @@ class WorkerPool:
         while len(self._clean) < self._slots:
             self._clean.append(self._fork())
 
-    def _fork(self, *, preloads: bool = True, gid: int = 0) -> WorkerProcess:
+    def _fork(self, *, gid: int = 0) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
         process = WorkerProcess(self._context, token, self._on_ends, self.step_calls)
         self.processes[token] = process
         process.box.gid = gid
-        self._guardian.start_worker(token, process.box, process.child_fds, preloads=preloads)
-        process.close_child_fds()
+        self._guardian.start_worker(token, process.box, process.child_fds)
+        for fd in process.child_fds:
+            os.close(fd)
         return process
 
     def batch_ended(self, slot: int) -> None:

@@ -5,7 +5,6 @@ import contextlib
 import fcntl
 import mmap
 import os
-import select
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -23,6 +22,7 @@ from tiflow.exec.data.logs import LastLine
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, End, is_out_of_room
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
+from tiflow.exec.run.pipes import OutputPipes, open_log
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.exec.worker import functions, streams
 from tiflow.exec.worker import main as worker
@@ -47,14 +47,13 @@ class WorkerProcess:
         self._step_calls = step_calls
         self._received = bytearray()  #: the beginning of a request of a workflow
         self._call_id = 0  #: of its last request
-        self._boxes = context.boxes
+        self._context = context
         self.box = context.boxes.take(token)
         self._batch_fd = -1  #: see `salvage.record`
         self._persisting: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
         self._next_try: asyncio.TimerHandle | None = None  #: set while an End waits for room for its result
         self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
-        self._recent = context.recent_output
         self.key: object = None  #: identifies the tasks that it serves; None: it is clean
         self.assignment: Assignment | None = None  #: of its first batch
         self.run: Run | None = None  #: current batch; None: idle or clean
@@ -70,8 +69,6 @@ class WorkerProcess:
         self._read = 0  #: value of FILLED up to which the Ends were read
         self._ends = 0  #: number of these Ends
         self._damaged = False  #: whether a task has overwritten the shared memory
-        self._data_dir = context.data_dir
-        self._log_bytes_max = context.settings.log_bytes_max
         self._logs: dict[tuple[int, str], logs.BoundedLog] = {}  #: of the batch, by task and stream
         self._logged_index = -1  #: task whose logs are open; -1: none
         self._last_line = LastLine()  #: of that task
@@ -83,24 +80,10 @@ class WorkerProcess:
         fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
         self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)
         self._words = memoryview(self._memory)[: worker.ENDS_AT].cast("Q")
-        self.child_fds = [process_end.detach(), memory_fd]  #: for the guardian
-        loop = asyncio.get_running_loop()
-        loop.add_reader(self.sock, self._on_notification)
-        self._pipes: list[int] = []
-        self._poll = select.poll()
+        self._pipes = OutputPipes(self._copy)
         self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
-        for number in range(len(streams.NAMES)):
-            read_end, write_end = os.pipe2(os.O_CLOEXEC)
-            os.set_blocking(read_end, False)
-            self._pipes.append(read_end)
-            self._poll.register(read_end, select.POLLIN)
-            self.child_fds.append(write_end)
-            loop.add_reader(read_end, self._copy, number)
-
-    def close_child_fds(self) -> None:
-        """Close the descriptors that the guardian has received."""
-        for fd in self.child_fds:
-            os.close(fd)
+        self.child_fds = [process_end.detach(), memory_fd, *self._pipes.write_ends]  #: for the guardian
+        asyncio.get_running_loop().add_reader(self.sock, self._on_notification)
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Send a batch."""
@@ -254,7 +237,7 @@ class WorkerProcess:
         if self._damaged:
             return []
         filled = self._words[worker.FILLED]
-        self._read_pipes()  # the logs must be complete before the end of a task is reported
+        self._pipes.drain()  # the logs must be complete before the end of a task is reported
         most, is_durable = self.run.stop - self.run.start - self._ends, self.run.assignment.spec.has_durable_result
         try:
             ends = worker.ends(self._memory, self._read, filled, most, is_durable=is_durable)
@@ -296,13 +279,7 @@ class WorkerProcess:
     def _copy(self, number: int) -> int:
         """Copy available output to the log of the running task. Return the number of bytes."""
         self._words[streams.READING] = 1  # prevents the start of the next task until the data is in the right log
-        try:
-            data = os.read(self._pipes[number], streams.READ_BYTES_MAX)
-        except BlockingIOError:
-            data = b""
-        else:
-            if not data:  # all writers have closed the pipe
-                asyncio.get_running_loop().remove_reader(self._pipes[number])
+        data = self._pipes.read(number)
         if data:
             self._write(streams.NAMES[number], data)
             self._taken[number] += len(data)
@@ -315,7 +292,7 @@ class WorkerProcess:
         if self.run is None or position is None or not self.run.start <= position[0] < self.run.stop:
             if self._masks:
                 data = self._masks[stream].feed(data, is_last=True)
-            logs.write_worker_log(self._data_dir, data, self._log_bytes_max)
+            logs.write_worker_log(self._context.data_dir, data, self._context.settings.log_bytes_max)
             return
         if position[0] != self._logged_index:
             self._close_logs()
@@ -335,14 +312,11 @@ class WorkerProcess:
             self._last_line.write(data)
         self._log_of(self.run, self._logged_index, stream).write(data)
         if self.run.assignment.spec.is_attached:  # a client may show it
-            self._recent.add(self.run.assignment.job_uid, self.run.assignment.group, self._logged_index, stream, data)
+            self._context.recent_output.add(self.job_uid, self.run.assignment.group, self._logged_index, stream, data)
 
     def _log_of(self, run: Run, index: int, stream: str) -> logs.BoundedLog:
         if (index, stream) not in self._logs:
-            task = run.assignment
-            path = logs.log_path(self._data_dir, task.job_uid, task.group, index, task.attempt, stream)
-            most = min(task.spec.limits.output_bytes or self._log_bytes_max, self._log_bytes_max)
-            self._logs[index, stream] = logs.BoundedLog(path, most)
+            self._logs[index, stream] = open_log(self._context, run, index, stream)
         return self._logs[index, stream]
 
     def last_line(self, index: int | None) -> str:
@@ -375,34 +349,17 @@ class WorkerProcess:
         """Add a line to the stderr log of the current task."""
         self._write("stderr", f"{text}\n".encode(errors="backslashreplace"))
 
-    def _read_pipes(self) -> None:
-        """Read the available output, at most the capacity of the pipes: a child process may still write."""
-        ready = [fd for fd, events in self._poll.poll(0) if events & select.POLLIN]
-        for number, fd in enumerate(self._pipes):
-            if fd not in ready:
-                continue
-            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
-            while left > 0:
-                size = self._copy(number)
-                if not size:
-                    break
-                left -= size
-
     def close(self, *, may_run: bool = False) -> None:
-        loop = asyncio.get_running_loop()
-        self._read_pipes()
-        for fd in self._pipes:
-            loop.remove_reader(fd)
-            os.close(fd)
+        self._pipes.close()
         self._close_logs()
         self._step_calls.forget(self._call_id)
-        loop.remove_reader(self.sock)
+        asyncio.get_running_loop().remove_reader(self.sock)
         self._sending.cancel()
         self._cancel_next_try()
         self.sock.close()
         if self._batch_fd >= 0:
             os.close(self._batch_fd)
-        self._boxes.release(self.box, may_run=may_run)
+        self._context.boxes.release(self.box, may_run=may_run)
         self._words.release()
         self._memory.close()
 

@@ -6,7 +6,6 @@ requests to the leader through the socket, and read the replies.
 """
 
 import faulthandler
-import importlib
 import logging
 import mmap
 import os
@@ -35,7 +34,7 @@ from tiflow.exec.worker.streams import Streams
 from tiflow.python import running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
-from tiflow.spec.failures import CannotRun, cut, is_retried, traceback_of
+from tiflow.spec.failures import CannotRun, cut, is_retried
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
@@ -89,7 +88,6 @@ class Settings(Struct, frozen=True):
     log_bytes_max: int
     result_bytes_max: int
     env: dict[str, str] = {}
-    preload: tuple[str, ...] = ()
     tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
     growth_bytes_max: int = 0  #: growth of resident memory since the first batch that causes recycling; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
@@ -98,11 +96,6 @@ class Settings(Struct, frozen=True):
     work_dir: str = ""  #: own directory of the process, which is empty when a task starts
     cgroup: str = ""  #: cgroup that the process may create to limit its memory
     lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
-
-    def of(self, token: str, box: str, cgroup: str, lent: tuple[int, ...], *, preloads: bool = True) -> "Settings":
-        """Return the settings of a single process."""
-        preload = self.preload if preloads else ()
-        return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent, preload=preload)
 
     def result_writer(self, box: str) -> ResultWriter:
         return ResultWriter(box, self.result_bytes_max, self.results_url)
@@ -152,7 +145,6 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     worker = Worker(fd, memory, settings)
     _log_at_info()
-    worker.preload()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
     if not waiting.poll(0):
@@ -297,14 +289,6 @@ class Worker:
             os.write(self._fd, b".")
         finally:
             os._exit(0)
-
-    def preload(self) -> None:
-        """Import the configured modules. Errors are logged in workers.log."""
-        for name in self._settings.preload:
-            try:
-                importlib.import_module(name)
-            except BaseException as error:  # noqa: BLE001  a module may raise anything
-                os.write(2, f"tiflow: worker.preload: {name}\n{traceback_of(error)}".encode())
 
     def run(self, batch: Batch) -> None:
         """Run the tasks of a batch in order, until the agent skips the rest."""

@@ -8,16 +8,14 @@ import signal
 import socket
 import sys
 
-from msgspec.structs import replace
-
 from tiflow.daemon.tasks import Scope
 from tiflow.exec import MEMBER_FD_VARIABLE
 from tiflow.exec.data.results import NO_ROOM_PAUSE_S, ResultTooLarge, is_out_of_room
 from tiflow.exec.worker import member_log, member_protocol
 from tiflow.exec.worker.member_log import MemberLog
 from tiflow.exec.worker.member_protocol import Link
-from tiflow.framework.port import Envelope, Handler, Report, Request, Response
-from tiflow.framework.runtime import Outcome, run_member
+from tiflow.framework.port import Envelope, Handler, Report, Request, Response, WorkerRow
+from tiflow.framework.runtime import Outcome, Runtime
 from tiflow.framework.types import find_member
 from tiflow.spec.model import MASTER_GROUP, GroupSpec
 
@@ -64,6 +62,7 @@ class _Process:
         self._handler: Handler | None = None
         self._has_handler = asyncio.Event()
         self._early: list[member_protocol.Note] = []  #: notes that arrived before there was a handler
+        self._first_rows: list[WorkerRow] = []  #: the workers of a job master at its start
         self._has_ended = False
         self._is_stopped = False
         self._tasks = Scope("member")
@@ -94,7 +93,7 @@ class _Process:
             log.exception("member_load_failed", type=about.type)
             return Outcome(error=str(error), final=True)
         member_log.configure_if_used()
-        return await run_member(member, about, self._connect, begin.rows, log)
+        return await Runtime(member, about, self._first_rows, self._connect, log).run_attempt()
 
     def _beat(self, timeout_s: float) -> None:
         self._agent.tell(member_protocol.Heartbeat(timeout_s))
@@ -110,14 +109,9 @@ class _Process:
 
     def _handle_note(self, note: member_protocol.Note) -> None:
         if isinstance(note, member_protocol.Begin):
-            self._begin = note
-            if not note.more:
-                self._begun.set_result(note)
+            self._begun.set_result(note)
         elif isinstance(note, member_protocol.Rows) and not self._begun.done():
-            rows = (*(self._begin.rows or ()), *note.rows)
-            self._begin = replace(self._begin, rows=rows, more=note.more)
-            if not note.more:
-                self._begun.set_result(self._begin)
+            self._first_rows += note.rows
         elif self._handler is None:
             self._early.append(note)
         elif isinstance(note, member_protocol.Rows):

@@ -10,11 +10,10 @@ import contextlib
 import signal
 import socket
 import struct
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Self, TypeAlias
 
 from msgspec import Struct, msgpack
-from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
 from tiflow.base.parts import in_parts
@@ -90,21 +89,18 @@ class Call(Message, frozen=True, tag="call"):
 
 
 class Begin(Message, frozen=True, tag="begin"):
-    """The first message."""
+    """Starts the member. Only `Rows` come before it, which have all workers of a job master."""
 
     about: About
     group: str
     index: int
     entry: str  #: `module:Class` of the job type, if the executor's settings have it; "": it is looked up
     result_writer: ResultWriter
-    rows: tuple[WorkerRow, ...] | None  #: for a job master: all its workers
-    more: bool = False  #: whether more rows follow, before any other message
 
 
 class Rows(Message, frozen=True, tag="rows"):
     rows: tuple[WorkerRow, ...]
     removed: tuple[str, ...] = ()
-    more: bool = False  #: whether more rows that belong to `Begin` follow
 
 
 class Stop(Message, frozen=True, tag="stop"):
@@ -165,15 +161,9 @@ _encode = msgpack.Encoder().encode
 _decoder: msgpack.Decoder[Asked | Answered | Note] = msgpack.Decoder(Asked | Answered | Note)
 
 
-def in_frames(begin: Begin) -> Iterator[Begin | Rows]:
-    """Yield `begin`, and the rows that do not fit into its frame in further messages."""
-    parts = list(in_parts(begin.rows or (), _size, ROWS_BYTES_MAX))
-    if len(parts) <= 1:
-        yield begin
-        return
-    yield replace(begin, rows=tuple(parts[0]), more=True)
-    for number, part in enumerate(parts[1:], start=2):
-        yield Rows(tuple(part), more=number < len(parts))
+def in_frames(rows: Iterable[WorkerRow]) -> list[Rows]:
+    """Return messages with these rows, each of which fits into a frame."""
+    return [Rows(tuple(part)) for part in in_parts(rows, _size, ROWS_BYTES_MAX)]
 
 
 def _size(row: WorkerRow) -> int:

@@ -1,0 +1,65 @@
+"""The pipes through which the agent reads the stdout and stderr of a process, and the logs that it writes."""
+
+import asyncio
+import fcntl
+import os
+import select
+from collections.abc import Callable
+
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import logs
+from tiflow.exec.worker.streams import NAMES, READ_BYTES_MAX
+
+
+class OutputPipes:
+    """Streams are numbered as in `streams.NAMES`. When one has data, `copy` is called with its number. It must call
+    `read`, and return the number of bytes that it has read."""
+
+    def __init__(self, copy: Callable[[int], int]) -> None:
+        self.write_ends: list[int] = []  #: for the guardian; the caller closes them
+        self._copy = copy
+        self._read_ends: list[int] = []
+        self._poll = select.poll()
+        for number in range(len(NAMES)):
+            read_end, write_end = os.pipe2(os.O_CLOEXEC)
+            os.set_blocking(read_end, False)
+            self.write_ends.append(write_end)
+            self._read_ends.append(read_end)
+            self._poll.register(read_end, select.POLLIN)
+            asyncio.get_running_loop().add_reader(read_end, copy, number)
+
+    def read(self, number: int) -> bytes:
+        """Return the next part of a stream, or b"" if there is none now."""
+        try:
+            data = os.read(self._read_ends[number], READ_BYTES_MAX)
+        except BlockingIOError:
+            return b""
+        if not data:  # all writers have closed the pipe
+            asyncio.get_running_loop().remove_reader(self._read_ends[number])
+        return data
+
+    def drain(self) -> None:
+        """Copy the available output, but at most the capacity of the pipes, because a daemon may still write."""
+        ready = [fd for fd, events in self._poll.poll(0) if events & select.POLLIN]
+        for number, fd in enumerate(self._read_ends):
+            if fd not in ready:
+                continue
+            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+            while left > 0 and (size := self._copy(number)):
+                left -= size
+
+    def close(self) -> None:
+        """Copy the remaining output, and close the read ends. Further calls do nothing."""
+        self.drain()
+        for fd in self._read_ends:
+            asyncio.get_running_loop().remove_reader(fd)
+            os.close(fd)
+        self._read_ends.clear()
+
+
+def open_log(context: ExecutorContext, run: Run, index: int, stream: str) -> logs.BoundedLog:
+    """Return a log of a task. Its size is limited by the executor and by the job."""
+    task, bytes_max = run.assignment, context.settings.log_bytes_max
+    path = logs.log_path(context.data_dir, task.job_uid, task.group, index, task.attempt, stream)
+    return logs.BoundedLog(path, min(task.spec.limits.output_bytes or bytes_max, bytes_max))
