@@ -35,6 +35,7 @@ def meet_thread(_):
     time.sleep(60)
 def leave_and_meet_thread(index): return meet_thread(index) if index else leave_thread(index)
 def secret(_): return os.getpid(), os.environ["DB"][::-1]
+def zone_and_module(_): return time.strftime("%Z"), __import__("elsewhere").__name__
 def version(_): return 1
 def variables(_): return [os.environ.get(name) for name in ("PREPARED", "OMP_NUM_THREADS", "MKL_NUM_THREADS")]
 async def tenant(_):
@@ -96,6 +97,16 @@ async def test_setup_variables_context_and_event_loop(start, leader, run):
 
     assert found == [["False", "2", "5"]] * 2
     assert await run("tenant") == [["nobody", 1, 1]] * 2
+
+
+async def test_variables_that_python_reads_at_its_start_take_effect(start, leader, run, tmp_path):
+    (tmp_path / "more").mkdir()
+    (tmp_path / "more/elsewhere.py").touch()
+    await start(leader)
+
+    found = await run("zone_and_module", env={"TZ": "JST-9", "PYTHONPATH": str(tmp_path / "more")})
+
+    assert list(map(tuple, found)) == [("JST", "elsewhere")] * 2
 
 
 def is_alive(pid: int) -> bool:

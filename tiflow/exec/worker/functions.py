@@ -93,7 +93,8 @@ class Functions:
     def _set_up(self, batch: Batch, work: Python) -> None:
         """Prepare the import path, and call `setup`. If that fails, the process may be half set up, so it ends."""
         self.is_reusable = False
-        self._modules = Modules(work.path, work.program, has_packages=batch.spec.packages is not None)
+        python_path = batch.spec.env.get("PYTHONPATH", "")
+        self._modules = Modules(work.path, work.program, python_path, has_packages=batch.spec.packages is not None)
         self._modules.use(_code_of(batch)[1])
         self._group = batch.job_uid, batch.spec.name
         if batch.spec.setup:

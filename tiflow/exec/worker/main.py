@@ -394,6 +394,8 @@ class Worker:
             os.environ.pop(name, None)
         for name, value in self._variables.items():
             _set_variable(name.encode(), value.encode())
+        if not before:
+            time.tzset()  # the C library has read TZ when the guardian started
         return self._work_dir
 
     def _collect_files(self, batch: Batch, index: int, end: End) -> End:

@@ -25,15 +25,17 @@ class _Imported(NamedTuple):
 class Modules:
     """Puts the directories of a program on sys.path. All tasks of a worker process have the same directories."""
 
-    def __init__(self, path: tuple[str, ...], program: Program, *, has_packages: bool) -> None:
+    def __init__(self, path: tuple[str, ...], program: Program, python_path: str, *, has_packages: bool) -> None:
+        """`python_path` is the job's own PYTHONPATH, which this interpreter could not read at its start."""
         self._directories = list(map(os.path.abspath, path))  # relative ones are in the copy of `working_dir`
         self._imported: dict[str, _Imported] = {}
         self._module_count = 0
         own = list(takewhile(lambda part: part not in sys.path, self._directories))
+        first = self._directories + [os.path.abspath(part) for part in python_path.split(os.pathsep) if part]
         if has_packages:
-            sys.path[1:1] = self._directories  # behind `env_entry.STUB`
+            sys.path[1:1] = first  # behind `env_entry.STUB`
         else:
-            sys.path[:0] = self._directories
+            sys.path[:0] = first
             if program.python == versions.PYTHON:
                 sys.path += [part for part in program.installed if part not in sys.path]
         for name in shadowed(own):
