@@ -29,6 +29,7 @@ from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 
 from tiflow.base.systems import after_fork
+from tiflow.base.threads import OwnThread
 from tiflow.base.values import address_host, address_port
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import UNSENT
@@ -443,7 +444,7 @@ class _Unary:
                 except CallError as error:
                     future.set_exception(error)
 
-        threading.Thread(target=run, name="tiflow-call", daemon=True).start()
+        OwnThread(target=run, name="tiflow-call", daemon=True).start()
         return future
 
 

@@ -6,7 +6,6 @@ takes time, so a client that makes many calls looks for the leader in the backgr
 """
 
 import os
-import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
+from tiflow.base.threads import OwnThread
 from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
     FailedPrecondition,
@@ -186,7 +186,7 @@ class MasterChannel:
             if len(self.addresses) > 1:
                 with suppress(RuntimeError, TiflowError):  # no thread can be started, or a certificate is unreadable
                     channels = {address: self.channel(address) for address in (self.preferred, *self.addresses)}
-                    threading.Thread(target=self._prefer_leader, args=(channels,), daemon=True).start()
+                    OwnThread(target=self._prefer_leader, args=(channels,), daemon=True).start()
 
     def _prefer_leader(self, channels: dict[str, Any]) -> None:
         """Prefer the leader, if this client can reach it at one of the addresses that it was given."""

@@ -30,6 +30,9 @@ def leave_thread(_):
     threading.Thread(target=lambda: DOOMED.wait() and os._exit(4), daemon=True).start()
     return os.getpid()
 def leave_thread_and_raise(index): raise ValueError(leave_thread(index))
+def leave_own_thread(_):
+    from tiflow.base.threads import OwnThread
+    OwnThread(target=time.sleep, args=(60,), daemon=True).start()
 def meet_thread(_):
     DOOMED.set()
     time.sleep(60)
@@ -180,12 +183,13 @@ async def test_a_crash_beside_the_thread_of_an_earlier_call_is_not_charged(start
 
     await run("crash_first")
     await run("leave_and_meet_thread")
+    await run("leave_own_thread")
     await run("crash_first")
 
     assert leader.ends(2)[2, 0].exit_code == EXECUTOR_FAULT
     assert leader.ends(3)[3, 1].exit_code == EXECUTOR_FAULT
     assert "exit code 4 (threads of earlier calls" in leader.ends(3)[3, 1].error
-    assert leader.ends(4)[4, 0].exit_code == 0
+    assert leader.ends(5)[5, 0].exit_code == 0
 
 
 async def test_a_call_that_runs_again_after_such_a_crash_avoids_the_threads_of_earlier_calls(start, leader, run):

@@ -14,6 +14,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from tiflow import errors
+from tiflow.base.threads import OwnThread
 from tiflow.client.display.tally import ROWS_MAX, Row, Tally
 from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.spec.failures import describe
@@ -126,7 +127,7 @@ class _Display:
         self._output = import_module("IPython.display").display(render(first), raw=True, display_id=True)
         if not first.is_final:
             _live.append(self)
-            threading.Thread(target=self._follow, name="tiflow-notebook", daemon=True).start()
+            OwnThread(target=self._follow, name="tiflow-notebook", daemon=True).start()
 
     def update(self) -> None:
         with self._lock:

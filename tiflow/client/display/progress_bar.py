@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Self
 
 from tiflow.base.terminal import span
+from tiflow.base.threads import OwnThread
 from tiflow.errors import escape
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ class ProgressBar:
         self._live: Live | None = None
         self._hiders = 0
         self._done, self._lock = threading.Event(), threading.Lock()
-        self._thread = threading.Thread(target=self._redraw, name="tiflow-progress", daemon=True)
+        self._thread = OwnThread(target=self._redraw, name="tiflow-progress", daemon=True)
 
     def __enter__(self) -> Self:
         if self.is_drawn:

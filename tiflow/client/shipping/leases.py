@@ -10,6 +10,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from tiflow.base.systems import after_fork
+from tiflow.base.threads import OwnThread
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
@@ -56,7 +57,7 @@ class Leases:
                 return
             self._is_running, self._renewed_at_s = True, time.time()
         # not under the lock, which may be older than the patches of gevent, and would then block all greenlets
-        threading.Thread(target=self._run, name="tiflow-leases", daemon=True).start()
+        OwnThread(target=self._run, name="tiflow-leases", daemon=True).start()
 
     def may_have_expired(self, lease: Lease) -> bool:
         return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2

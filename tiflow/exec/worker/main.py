@@ -483,7 +483,7 @@ class Worker:
             finally:
                 has_new_threads = len(unfinished.threads) > 1 and unfinished.threads != older
                 if has_new_threads:
-                    self._left_threads |= {*unfinished.threads.copy().values()}.difference(older.values())
+                    self._left_threads |= unfinished.new_threads(older.values())
             is_calling = False
             if has_new_threads:
                 self._join_threads(batch, older.values())

@@ -16,6 +16,7 @@ from itertools import count, filterfalse, islice
 from typing import Any
 from weakref import WeakSet
 
+from tiflow.base.threads import OwnThread
 from tiflow.exec.linux import procs
 from tiflow.python.exiting import BUFFERS, open_files
 
@@ -24,6 +25,11 @@ WATCHED = 8  #: free descriptors; a task that uses more for a while is noticed a
 threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 #: modules whose threads also wait for further work; joblib uses the second one
 _PROCESS_POOLS = ("concurrent.futures.process", "loky.process_executor")
+
+
+def new_threads(older: Collection[threading.Thread]) -> set[threading.Thread]:
+    """Return the running threads that are neither `older` nor tiflow's own."""
+    return {thread for thread in threading.enumerate() if thread not in older and not isinstance(thread, OwnThread)}
 
 
 def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[str]:
