@@ -1,5 +1,6 @@
 """Only the tasks of its project can read a secret, and the audit log says who has done what."""
 
+import atexit
 import json
 import os
 import re
@@ -84,21 +85,19 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
 
 
 @pytest.mark.tier(2)
-def test_an_idle_worker_process_exits_when_its_secret_is_changed_or_deleted(cluster: Cluster):
+def test_an_idle_worker_process_exits_when_its_secret_is_changed_or_deleted(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
-
-    def run(secret: str) -> int:
-        return start(client, lambda _: os.getpid(), None, secrets={"KEY": secret}).result()
-
-    for name in ("default/changed", "default/deleted"):
-        client.secrets.put(name, "the old value")
-    changed, deleted = run("default/changed"), run("default/deleted")
+    changed, deleted = tmp_path / "changed", tmp_path / "deleted"
+    for marker in (changed, deleted):
+        client.secrets.put(f"default/{marker.name}", "the old value")
+        secrets = {"KEY": f"default/{marker.name}"}
+        start(client, lambda path: bool(atexit.register(os.mkdir, path)), str(marker), secrets=secrets).result()
 
     client.secrets.put("default/changed", "the new value")
-    eventually(lambda: changed not in cluster._left_behind())
-    assert deleted in cluster._left_behind()
+    eventually(changed.exists)
+    assert not deleted.exists()
     client.secrets.delete("default/deleted")
-    eventually(lambda: deleted not in cluster._left_behind())
+    eventually(deleted.exists)
     client.secrets.delete("default/changed")
 
 

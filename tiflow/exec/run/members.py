@@ -200,8 +200,9 @@ class Members:
         opened = await Link.open(member.sock, on_ask, on_note, member_protocol.VALUES_MAX)
         rows = await self._rows_for(member) if member.is_master else ()
         member.link = opened
-        for note in (*member_protocol.in_frames(rows), self._begin(member)):
+        for note in member_protocol.in_frames(rows):
             opened.tell(note)
+        opened.tell(self._begin(member))
         if member.stopping:
             opened.tell(member_protocol.Stop(member.stopping))
         await opened.run()
