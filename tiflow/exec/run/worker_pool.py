@@ -233,5 +233,6 @@ def _key(assignment: Assignment) -> object:
         files = spec.files.working_dir, spec.files.start, shared_packs
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
-        (spec.env, assignment.variables, assignment.secrets, spec.threads, spec.limits, "gpu" in spec.resources),
+        (spec.env, assignment.variables, spec.secrets, assignment.secrets),
+        (spec.threads, spec.limits, "gpu" in spec.resources),
     )
