@@ -261,11 +261,13 @@ class Place(NamedTuple):
     options: frozenset[str]
     remedy: str = "remove it"  #: what to do about another option
     is_retried: bool = False  #: whether `retries` has a default other than 0
+    has_many_groups: bool = False  #: whether the calls are sent in many groups, which a limit per group cannot span
 
 
 _CALL, _JOB = frozenset(CALL_KINDS), frozenset(JOB_KINDS)
 _PROCESS = frozenset({"setup", "keep_warm", "isolated"})
-_RETRY = frozenset({"retries", "retry_on", "backoff", "backoff_max"})
+NEED_RETRIES = ("retry_on", "backoff", "backoff_max")  #: options that have no effect without `retries`
+_RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 
@@ -274,12 +276,16 @@ SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs"} | {"project", "priority", "labels", "keep"},
     "use start or start_map, which create a job",
+    has_many_groups=True,
 )
-EXECUTOR = Place("an executor", SUBMIT.options | {"id", "on_failure"}, SUBMIT.remedy)
+EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
 COMMAND = Place("a command", START.options - _PROCESS)
 STEP = Place(
-    "a task in a workflow", _CALL - {"inputs", "outputs", "output"}, "set it on the workflow instead, or remove it"
+    "a task in a workflow",
+    _CALL - {"inputs", "outputs", "output"},
+    "set it on the workflow instead, or remove it",
+    has_many_groups=True,
 )
 WORKFLOW = Place(
     "a workflow",
@@ -358,8 +364,13 @@ def plain(value: Any) -> Any:
 
 
 def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[str], str]) -> None:
-    if "retry_on" in given and "retries" not in given and not place.is_retried:
-        raise InvalidArgument(f"{key_of('retry_on')}: has no effect alone; add retries = 3, for example")
+    for name in NEED_RETRIES:
+        if name in given and "retries" not in given and not place.is_retried:
+            raise InvalidArgument(f"{key_of(name)}: has no effect alone; add retries = 3, for example")
+    if place.has_many_groups and given.get("placement") and parsed(given, "placement").max_per_executor:
+        raise InvalidArgument(
+            f"placement.max_per_executor: does not apply to {place.name}; use concurrency, resources or start_map"
+        )
     if "backoff" in given and "backoff_max" in given and parsed(given, "backoff") > parsed(given, "backoff_max"):
         raise InvalidArgument(
             f"{key_of('backoff_max')} = {show(given['backoff_max'])}: must be at least as long as backoff, which is "

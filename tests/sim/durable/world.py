@@ -24,6 +24,7 @@ from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
 from tiflow.python import calls
+from tiflow.python.running import Attempt
 from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
@@ -134,7 +135,7 @@ class World:
 
     def apply(self, command: c.AnyCommand) -> Reply:
         entry = c.encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
-        ended = list(self.state.finished)
+        ended = [uid for _, uid in self.state.finished]
         (reply,) = self.machine.apply(entry)
         self.replica.apply(entry)
         self.trace("apply", command, reply.error or "")
@@ -142,7 +143,7 @@ class World:
             raise Violation(str(reply.error))
         check(self.state)
         for uid in ended if isinstance(command, c.RetryTasks | c.RecordSteps) else ():
-            if uid not in self.state.finished:
+            if all(uid != ended for _, ended in self.state.finished):
                 self.model.check_retry(self.state, uid)
         self.model.check_state(self.state)
         self.model.raise_violation()
@@ -251,8 +252,8 @@ class World:
     # ---- clients
 
     def submit(self, id: str, program: list[Any]) -> None:
-        code = GroupSpec(MASTER_GROUP, Python("", durable=True))
-        spec = _with_retry_policy(specs.child(code, programs.interpret, Arguments([program]), id))
+        parent = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
+        spec = _with_retry_policy(specs.child(parent, programs.interpret, Arguments([program]), id))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 
