@@ -64,7 +64,6 @@ _OVERRIDES = SHARED_OVERRIDES | {
 class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The worker processes that run `python` tasks, one per slot."""
 
-    preload: tuple[str, ...] = ()  #: modules that each worker process imports before its first task
     #: tasks after which a worker process is recycled; 0: unlimited
     tasks_max: Annotated[int, rules.Between(0, 1 << 40)] = 100_000
     #: growth of the resident memory after which a worker process is recycled
@@ -234,11 +233,6 @@ def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
 
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
-    for module in config.worker.preload:
-        if not all(part.isidentifier() for part in module.split(".")):
-            raise InvalidArgument(
-                f'{where("worker.preload")} = {show(module)}: must be the name of a module, for example "json"'
-            )
     if config.limits.cgroup not in ("auto", "off") and not config.limits.cgroup.startswith("/"):
         raise InvalidArgument(
             f'{where("limits.cgroup")} = {show(config.limits.cgroup)}: must be "auto", "off", or the path of a '

@@ -1,6 +1,5 @@
 // The first tab of a job.
 import { html } from "../vendor/preact.js";
-import { pathOf, useData } from "../api.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
 import { here, href, taskHref } from "../route.js";
 import {
@@ -16,7 +15,6 @@ import {
   countsOf,
   isWorkflow,
   isLongRunning,
-  loaded,
 } from "../ui.js";
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
@@ -82,14 +80,11 @@ function Conditions({ filters }) {
 }
 
 function Explanation({ job, group }) {
-  const answer = useData(pathOf("jobs", job.id, "explain"), { topics: [`job:${job.id}`], everyMs: 3000 });
-  return loaded(answer, (data) => {
-    const groups = data.groups.filter((each) => each.waiting); // what the job master waits for has a banner
-    const one = groups.find((each) => each.group === group?.name) ?? groups[0];
-    if (!one) return null;
-    return html`<p><b>${one.group}:</b> ${one.reason}</p>
-      ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}`;
-  });
+  const groups = job.explanations.filter((each) => each.waiting); // what the job master waits for has a banner
+  const one = groups.find((each) => each.group === group?.name) ?? groups[0];
+  if (!one) return null;
+  return html`<p><b>${one.group}:</b> ${one.reason}</p>
+    ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}`;
 }
 
 function Status({ of }) {
