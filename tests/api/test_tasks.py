@@ -93,6 +93,27 @@ def test_call_options_share_a_job_and_travel_with_their_task(connected: tiflow.C
 
 
 @pytest.mark.tier(2)
+def test_a_name_does_not_bypass_the_decorator_of_a_function(connected: tiflow.Client, tmp_path: Path, monkeypatch):
+    (tmp_path / "only_named.py").write_text(
+        "import tiflow\ndouble = tiflow.task(lambda x: 2 * x, timeout=60)\nflow = tiflow.workflow(lambda x: x)\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def ways(name: str, **options: int) -> list:
+        job_file = {"function": name, "items": [1], "path": [str(tmp_path)], **options}
+        named = tiflow.task(name, **options)
+        return [named.submit(1), named.start(1), connected.start(job_file)]
+
+    for name, reason in (("only_named:double", "its decorator has timeout=60"), ("only_named:flow", "is a workflow")):
+        for call in ways(name):
+            with pytest.raises(Exception, match=reason):
+                call.result(LONG_S)
+    assert tiflow.gather(ways("only_named:double", timeout=30), LONG_S) == [2, 2, [2]]
+    with pytest.raises(TypeError, match="is a workflow"):
+        tiflow.task(functools.partial(tiflow.workflow(lambda x: x), 1))
+
+
+@pytest.mark.tier(2)
 def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.Client):
     rows = tiflow.task(lambda: [1, 2, 3]).submit()
     rows.result(LONG_S).clear()

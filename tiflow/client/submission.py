@@ -97,6 +97,8 @@ def python_work(
     path = tuple(own_path if path is None else path)
     functions = (attachments.encode(pickled.pickled),) if pickled else ()
     work = Python(name, path, functions, program=program.current(path))
+    if isinstance(function, str):
+        work = replace(work, options=())
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:

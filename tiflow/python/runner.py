@@ -7,7 +7,7 @@ workflow, which records steps. Everywhere else it belongs to the current client,
 import functools
 import pkgutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MethodType
@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
+from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
+from tiflow.spec.options import CALL_KINDS
 from tiflow.spec.steps import WAIT_MS_MAX
 
 if TYPE_CHECKING:
@@ -80,7 +82,7 @@ class Function:
     def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the undecorated function in this process."""
         if isinstance(self.function, str):
-            return call_by_name(self.function, *args, **kwargs)
+            return pkgutil.resolve_name(self.function)(*args, **kwargs)
         return self.function(*args, **kwargs)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -128,16 +130,39 @@ def _set_state(made: Function, state: tuple[Any, ...]) -> None:
 
 def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
     """Return what a worker calls for a function, for its name, or for a task."""
-    if isinstance(function, Function):
-        function = function.target
-    if isinstance(function, str):
-        return functools.partial(call_by_name, function)
-    return function
+    target = function.target if isinstance(function, Function) else function
+    if isinstance(target, str):
+        return functools.partial(call_by_name, target, tuple(options_of(function)))
+    return target
 
 
-def call_by_name(name: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Import the function ``"module:name"``, and call it."""
-    return pkgutil.resolve_name(name)(*args, **kwargs)
+def call_by_name(name: str, given: Collection[str], /, *args: Any, **kwargs: Any) -> Any:
+    """Import the function ``"module:name"``, and call it. See `check_named` for `given`."""
+    function = pkgutil.resolve_name(name)
+    check_named(name, function, given)
+    return function(*args, **kwargs)
+
+
+def check_named(name: str, function: object, given: Collection[str]) -> None:
+    """Raise CannotRun if a caller who knew only the name of a function would bypass its decorator. `given` has the
+    names of the caller's options."""
+    if wraps_workflow(function):
+        raise CannotRun(
+            f'function = "{name}": is a workflow, whose steps a task would not record; import it and use its start, '
+            "or deploy it"
+        )
+    own = options_of(function)
+    lost = [f"{key}={own[key]!r:.80}" for key in own if key in CALL_KINDS and key not in (*given, "output")]
+    if lost:
+        raise CannotRun(
+            f'function = "{name}": its decorator has {", ".join(lost)}, which cannot be applied when it is called by '
+            "name; give these options where you name the function, or import the task and call it"
+        )
+
+
+def wraps_workflow(function: object) -> bool:
+    """Return whether a callable is a workflow, or wraps one."""
+    return any(issubclass(type(layer), Function) and layer.is_workflow for layer in layers(function))
 
 
 def find_by_name(function: object) -> object:

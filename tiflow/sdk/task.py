@@ -7,7 +7,7 @@ from concurrent import futures as standard
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tiflow.python.future import Future
-from tiflow.python.runner import Function, Runner, replay_runner, start_in_thread
+from tiflow.python.runner import Function, Runner, name_of, replay_runner, start_in_thread, wraps_workflow
 from tiflow.sdk.current import call_locally
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import NEED_RETRIES, TASK, Options, check_options
@@ -185,8 +185,7 @@ def task(function: Callable[..., Any] | str | None = None, /, **options: Unpack[
         raise TypeError(
             f"tiflow.task needs a function, got {function!r:.80}; options have names, as in @tiflow.task(retries=3)"
         )
-    if isinstance(function, Function) and not isinstance(function, Task):
-        raise TypeError(
-            f"{function.__name__} is a workflow, so it cannot be a task; write {function.__name__}.start()"
-        )
+    if wraps_workflow(function):
+        name = name_of(function)
+        raise TypeError(f"{name} is a workflow, so it cannot be a task; write {name}.start()")
     return Task(function, options)

@@ -386,7 +386,7 @@ def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | 
         path = file.path
         if path is None and directory is not None:
             path = (".",)
-        return Python(function=file.function, path=_import_path(path or (), directory))
+        return Python(function=file.function, path=_import_path(path or (), directory), options=())
     if not file.argv:
         raise InvalidArgument(
             f'{at}argv or function is missing; write argv = ["sleep", "1"], or function = "wordcount:count_words"'

@@ -128,6 +128,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
     attached: bool = False  #: whether the calls belong to a client process, which reads their results as they arrive
     program: Program = Program()
+    #: if the caller knew only the name of `function`: the names of the call options that the caller has given. The
+    #: worker refuses a task whose decorator has further options, because it is too late to apply them
+    options: tuple[str, ...] | None = None
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):

@@ -427,6 +427,9 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
         fields["files"] = _files(group.files, given, directory)
     if "outputs" in given:
         fields["directory"] = ""
+    if isinstance(group.work, Python) and group.work.options is not None:
+        names = {*group.work.options, *(CALL_KINDS.keys() & given)}
+        fields["work"] = replace(group.work, options=tuple(sorted(names)))
     return replace(group, **fields)
 
 

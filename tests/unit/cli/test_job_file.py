@@ -79,7 +79,8 @@ def test_a_python_job(tmp_path: Path):
 
     assert (spec.id, spec.priority, spec.labels) == ("words", 60, {"team": "a"})
     (group,) = spec.groups
-    assert group.work == Python("wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")))
+    given = ("backoff", "grace", "retries", "selectors", "timeout")
+    assert group.work == Python("wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")), options=given)
     assert (group.name, group.count, items(group)) == ("main", 3, ["a", {"b": 1}, [2, 3.5]])
     assert group.retry == RetryPolicy(attempts=5, backoff_s=2)
     assert (group.timeout_ms, group.grace_ms) == (30_000, 0)
@@ -221,7 +222,7 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
 def test_a_python_job_finds_its_function_beside_the_file(tmp_path: Path):
     spec = load_job(write(tmp_path, 'function = "a:b"'))
 
-    assert spec.groups[0].work == Python("a:b", (str(tmp_path),))
+    assert spec.groups[0].work == Python("a:b", (str(tmp_path),), options=())
 
 
 def test_several_groups(tmp_path: Path):

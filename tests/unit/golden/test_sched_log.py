@@ -401,7 +401,7 @@ class Recorder:
         selectors = (Selector("gpu", "exists"),) if number % 4 == 0 else ()
         items = (msgpack.encode(list(range(256))), msgpack.encode(list(range(44)))) if number % 2 else ()
         groups = (
-            GroupSpec("map", Python("m:f", ("/p",)), 300, items, selectors, retry),
+            GroupSpec("map", Python("m:f", ("/p",), options=("retries",)), 300, items, selectors, retry),
             GroupSpec(
                 "reduce",
                 Command(("sh", "-c", "{index}"), "/"),

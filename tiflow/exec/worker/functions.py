@@ -15,6 +15,7 @@ from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import Pages
 from tiflow.python import code, hints, packing
 from tiflow.python.encoding import ARGUMENTS, CALL, SCALARS, encode_plain
+from tiflow.python.runner import check_named
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
@@ -67,6 +68,7 @@ class Functions:
             None,
         )  #: uid and function of the workflow that is in `__main__`
         self._definitions: dict[str, object] = {}  #: see `Attempt`
+        self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
         self._pages = Pages()
         self._found: dict[str, Callable[[Any], Any]] = {}
@@ -126,6 +128,9 @@ class Functions:
             function, arguments = self._pickle_loader().find(work, item)
         if function is None:
             function = self._found.get(work.function) or self._find(work.function)
+            if work.options is not None and work is not self._checked:
+                check_named(work.function, function, work.options)
+                self._checked = work
         if arguments is None:
             arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
         return _result, (function, *arguments, not work.attached)
