@@ -31,6 +31,7 @@ from tiflow.spec.model import (
     Limits,
     OutputsOf,
     PlacementPolicy,
+    Python,
     RetryPolicy,
     Selector,
 )
