@@ -2,17 +2,17 @@
 
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
 
-import msgspec
 from msgspec import Struct
 
-from tiflow.base.toml import Where, check_keys, type_error
+from tiflow.base.toml import Where, check_keys
 from tiflow.base.values import show
+from tiflow.config.settings import convert_settings
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
 from tiflow.spec.parse import check_label, parse_resources
-from tiflow.spec.rules import ID_CHARS, ID_WORDS
+from tiflow.spec.rules import ID_CHARS, ID_WORDS, Between
 from tiflow.spec.validate import check_resources
 
 GROUPS_MAX = 100  #: each group adds series to the metrics
@@ -20,7 +20,7 @@ SLOTS_MAX = 4_096  #: of one executor
 
 
 class _Table(Struct, frozen=True, forbid_unknown_fields=True):
-    slots: int = 0
+    slots: Annotated[int, Between(1, SLOTS_MAX)] = 0  #: of one executor
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}
 
@@ -40,14 +40,7 @@ def parse_executor_groups(tables: Mapping[str, Any], where: Where = str) -> tupl
 
 def _parse(name: str, tree: dict[str, Any], key: str) -> ExecutorGroup:
     check_keys(tree, _Table, key)
-    try:
-        table = msgspec.convert(tree, _Table)
-    except msgspec.ValidationError as error:
-        raise type_error(error, tree, lambda inner: f"{key}.{inner}") from None
-    if not 1 <= table.slots <= SLOTS_MAX:
-        raise InvalidArgument(
-            f"{key}.slots = {table.slots}: must be between 1 and {SLOTS_MAX}; set the slots of one executor"
-        )
+    table = convert_settings({"slots": 0} | tree, _Table, lambda inner: f"{key}.{inner}")
     for label, value in table.labels.items():
         check_label(label, value, f"{key}.labels")
     if (own := table.labels.get(GROUP_LABEL, name)) != name:

@@ -89,6 +89,15 @@ def test_a_thousand_executors_fit_on_a_screen(capsys):
     assert max(map(len, lines)) <= 100
 
 
+def test_findings_are_wrapped_at_the_width_of_the_terminal(capsys, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.cli.admin.doctor.is_live", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+
+    _show(judge(replace(HEALTHY, **host(cgroups="it belongs to systemd"))))
+
+    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
+
+
 def test_one_slow_sync_is_no_slow_disk():
     times = Histogram()
     times.observe(3.0)
