@@ -23,7 +23,7 @@ OPERATIONS: list[Callable[[tiflow.Job[Any]], object]] = [
     lambda job: job.wait(0),
     lambda job: job.result(),
     lambda job: list(job.results()),
-    lambda job: job.as_future().result(),
+    lambda job: job._as_future().result(),
     lambda job: job.tasks(),
     lambda job: list(job.logs()),
     lambda job: job.files(),

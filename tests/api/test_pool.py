@@ -216,7 +216,7 @@ def test_an_initializer_that_fails_breaks_the_pool(client: tiflow.Client):
         for call in pool._send(square, square, [((i,), {}) for i in range(5)], is_wanted=True):
             with pytest.raises(futures.BrokenExecutor, match="the initializer failed: ZeroDivisionError"):
                 call.result(LONG_S)
-        eventually(lambda: pool._sender.refusal)
+        eventually(lambda: pool._queue.refusal)
         with pytest.raises(futures.BrokenExecutor):
             pool.submit(square, 2)
     assert client.job(pool.id).wait(timeout=LONG_S).state == "failed"

@@ -67,9 +67,9 @@ class Client(Connection):
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
 
-        sender = self._calls.sender
+        queue = self._calls.queue
         notebook.show_calls(
-            f"cluster {','.join(self._masters.addresses)}", sender.tally, sender.is_silent, self._calls.is_closed
+            f"cluster {','.join(self._masters.addresses)}", queue.tally, queue.is_silent, self._calls.is_closed
         )
 
     def put(self, value: T, *, project: str = "") -> "Ref[T]":

@@ -12,11 +12,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from tiflow.base import shared_store
 from tiflow.base.startup import Deferred
+from tiflow.client.threads import WAIT_S_MAX
 from tiflow.errors import MASK, FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
@@ -36,43 +36,14 @@ log = logging.getLogger(__name__)
 FETCH_S_MAX = 60.0  #: time limit for a result whose executor is alive but does not return it
 COPIES_S_MAX = 10.0  #: time for which the machines with the copies of a durable result may be restarting
 DAMAGED_MAX = 3  #: a result that arrives damaged this often is damaged on its executor, so it is lost
-#: time after which a waiting thread wakes up and waits again. Python handles Ctrl-C in the main thread, but does not
-#: always wake it up for that
-WAIT_S_MAX = 0.5
 
 
-@dataclass(frozen=True)
-class Kept:
-    """The location of a result: on an executor or, if `url` is not empty, in a shared store."""
+class Kept(NamedTuple):
+    """A large result, which is on an executor or in a shared store."""
 
-    row: int
-    group: str
-    index: int
-    attempt: int
-    executor: str  #: uid of the executor
-    address: str
-    size_bytes: int
-    sha256: str
-    url: str = ""  #: chosen by the task, so it is only compared and never opened
-    is_blob: bool = False  #: whether other machines have copies
-    error: str = ""  #: why the task has failed, if this is its exception
-
-    @classmethod
-    def of(cls, row: Ended, index: int, kept: KeptResult) -> Kept:
-        """Combine a row with the entry `kept` that it contains for a task."""
-        return cls(
-            row=row.row,
-            group=row.group,
-            index=index,
-            attempt=row.attempt,
-            executor=row.executor,
-            address=row.address,
-            size_bytes=kept.size_bytes,
-            sha256=kept.sha256,
-            url=kept.url,
-            is_blob=kept.is_blob,
-            error=row.error,
-        )
+    row: Ended
+    task: int  #: index of the task
+    file: KeptResult  #: its URL was chosen by the task, so it is only compared and never opened
 
 
 Fetched: TypeAlias = bytes | str | None  #: the value; str: why it is lost; None: lost, but the task runs again
@@ -111,16 +82,16 @@ class Fetcher:
         Raises:
             Unavailable: The result was not returned in time.
         """
-        if kept.url and kept.url != self._url(kept):
+        if kept.file.url and kept.file.url != self._url(kept):
             return (
-                f"the result was not read: its URL {kept.url!r} does not match results.store = {self._store!r} of "
+                f"the result was not read: its URL {kept.file.url!r} does not match results.store = {self._store!r} of "
                 "the masters; if the executors use a shared store, set the same results.store on the masters"
             )
-        if kept.is_blob and not kept.url:
+        if kept.file.is_blob and not kept.file.url:
             return self._fetch_durable(kept, stop)
         pause_s, give_up_s = 0.1, time.monotonic() + FETCH_S_MAX
-        attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.url else self._from_executor
-        address, damaged = kept.address, 0
+        attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.file.url else self._from_executor
+        address, damaged = kept.row.address, 0
         while not stop.is_set():
             try:
                 found = attempt(kept, address)
@@ -132,20 +103,22 @@ class Fetcher:
                     return self._lost(kept)
             if isinstance(found, bytes):
                 return found
-            if not kept.url:
-                executor = self._executor(kept.executor)
+            if not kept.file.url:
+                executor = self._executor(kept.row.executor)
                 if executor is None or executor.state == "gone":
-                    fetched = self._away(kept, executor, others_from(kept) if others_from else None)
+                    problem = executor_is_away(executor.name if executor else kept.row.executor)
+                    first_row = others_from(kept) if others_from else None
+                    fetched = self._rerun(kept, problem, missing=False, others_from=first_row)
                     if fetched is None:
                         return None
-                    executor = self._executor(kept.executor)  # it may have just come back
+                    executor = self._executor(kept.row.executor)  # it may have just come back
                     if executor is None or executor.state == "gone":
                         return fetched
                 address = executor.address
             if time.monotonic() >= give_up_s:
                 raise Unavailable(
-                    f"the result of task {kept.index} of job {self._job_id} cannot be fetched from "
-                    f"{kept.url or f'executor {address}'}: {found}"
+                    f"the result of task {kept.task} of job {self._job_id} cannot be fetched from "
+                    f"{kept.file.url or f'executor {address}'}: {found}"
                 )
             stop.wait(pause_s)
             pause_s = min(2.0, pause_s * 2)
@@ -154,18 +127,18 @@ class Fetcher:
     def _fetch_durable(self, kept: Kept, stop: threading.Event) -> Fetched:
         """Ask the executor that has run the task first, because the copies pass through the leader."""
         with suppress(_Missing, DamagedResult):
-            found = self._from_executor(kept, kept.address)
+            found = self._from_executor(kept, kept.row.address)
             if isinstance(found, bytes):
                 return found
         data, give_up_s = bytearray(), time.monotonic() + COPIES_S_MAX
-        while len(data) < kept.size_bytes:
-            part = self._masters.call(api.ReadResult(self._job_id, self._uid, kept.row, len(data)))
+        while len(data) < kept.file.size_bytes:
+            part = self._masters.call(api.ReadResult(self._job_id, self._uid, kept.row.row, len(data)))
             data += part
             if not part and time.monotonic() > give_up_s:
                 return self._rerun(kept, COPIES_ARE_AWAY, missing=True) if self._is_retry else COPIES_ARE_AWAY
             if stop.wait(0 if part else WAIT_S_MAX):
                 return None
-        if hashlib.sha256(data).hexdigest() != kept.sha256:
+        if hashlib.sha256(data).hexdigest() != kept.file.sha256:
             raise Unavailable(f"the result of job {self._job_id} has arrived damaged; read it again")
         return bytes(data)
 
@@ -173,36 +146,40 @@ class Fetcher:
         """Return the value, or why this attempt failed."""
         if not address:
             return "its executor is gone"
-        request = pb.FetchRequest(job_uid=self._uid, group=kept.group, index=kept.index, attempt=kept.attempt)
+        request = self._request(kept)
         try:
-            return self._executors.fetch(address, kept.executor, request, kept.size_bytes, kept.sha256)
+            return self._executors.fetch(address, kept.row.executor, request, kept.file.size_bytes, kept.file.sha256)
         except DamagedResult:
             raise
         except NotFound as error:
-            executor = self._executor(kept.executor)
-            if (
-                executor is not None and executor.address == address
-            ):  # otherwise another executor has this address now
+            executor = self._executor(kept.row.executor)
+            if executor is not None and executor.address == address:  # otherwise another executor has this address
                 raise _Missing from error
             return str(error)
         except TiflowError as error:
             return str(error)
 
+    def _request(self, kept: Kept) -> pb.FetchRequest:
+        return pb.FetchRequest(job_uid=self._uid, group=kept.row.group, index=kept.task, attempt=kept.row.attempt)
+
     def _url(self, kept: Kept) -> str:
         """Return the URL that a result must have in the shared store; "" if the cluster has none."""
         if self._store is None:
             self._store = self._masters.call(api.GetResultStore())
-        task = self._uid, kept.group, kept.index, kept.attempt
-        directory = shared_store.directory_of(self._store, kept.url)
+        task = self._uid, kept.row.group, kept.task, kept.row.attempt
+        directory = shared_store.directory_of(self._store, kept.file.url)
         return self._store and shared_store.result_url(self._store, directory, *task)
 
     def _from_store(self, kept: Kept, _address: str) -> bytes | str:
         """Read the store, or let an executor read it: a directory that is not mounted here looks empty."""
-        task = pb.FetchRequest(job_uid=self._uid, group=kept.group, index=kept.index, attempt=kept.attempt)
-        request = pb.StoredRequest(task=task, url=kept.url, size_bytes=kept.size_bytes, sha256=kept.sha256)
+        request = pb.StoredRequest(
+            task=self._request(kept), url=kept.file.url, size_bytes=kept.file.size_bytes, sha256=kept.file.sha256
+        )
 
         def through(executor: ExecutorInfo) -> bytes:
-            data = self._executors.fetch(executor.address, executor.uid, request, kept.size_bytes, kept.sha256)
+            data = self._executors.fetch(
+                executor.address, executor.uid, request, kept.file.size_bytes, kept.file.sha256
+            )
             self._store_reader = executor
             return data
 
@@ -211,7 +188,7 @@ class Fetcher:
             if isinstance(found, bytes):
                 return found
         self._store_reader = None
-        readers = alive_first(self._masters.call(api.ListExecutors()), kept.executor)[:STORE_READERS_MAX]
+        readers = alive_first(self._masters.call(api.ListExecutors()), kept.row.executor)[:STORE_READERS_MAX]
         reason = "" if readers else "it cannot be read from here, and no executor is alive"
         for executor in readers:
             try:
@@ -225,15 +202,15 @@ class Fetcher:
         return reason or self._read_store(kept)
 
     def _read_store(self, kept: Kept) -> bytes | str:
-        if MASK in kept.url:
+        if MASK in kept.file.url:
             return "only executors have the login of the store"
         try:
-            data = shared_store.get(self._url(kept), kept.size_bytes)
+            data = shared_store.get(self._url(kept), kept.file.size_bytes)
         except FileNotFoundError as error:
             raise _Missing from error
         except OSError as error:
             return str(error)
-        if len(data) != kept.size_bytes or hashlib.sha256(data).hexdigest() != kept.sha256:
+        if len(data) != kept.file.size_bytes or hashlib.sha256(data).hexdigest() != kept.file.sha256:
             raise _Missing
         return data
 
@@ -242,31 +219,29 @@ class Fetcher:
         return next((executor for executor in executors if executor.uid == uid), None)
 
     def _lost(self, kept: Kept) -> str | None:
-        place = "the shared store" if kept.url else "its executor"
+        place = "the shared store" if kept.file.url else "its executor"
         return self._rerun(kept, lost_for_good(place), missing=True)
-
-    def _away(self, kept: Kept, executor: ExecutorInfo | None, others_from: int | None) -> str | None:
-        problem = executor_is_away(executor.name if executor else kept.executor)
-        return self._rerun(kept, problem, missing=False, others_from=others_from)
 
     def _rerun(self, kept: Kept, problem: str, *, missing: bool, others_from: int | None = None) -> str | None:
         """Ask the masters to run the task again. Return None if it will, and otherwise the error for the reader."""
-        if kept.error:
+        if kept.row.error:
             return problem
         if self.job_has_ended and not self._is_retry:
             return with_rerun_remedy(problem, self._job_id)
-        request = api.RerunLost(self._job_id, self._uid, kept.row, kept.index, missing, others_from, self._is_retry)
+        request = api.RerunLost(
+            self._job_id, self._uid, kept.row.row, kept.task, missing, others_from, self._is_retry
+        )
         try:
             runs_again = self._masters.call(request)
         except Rejected as error:
             return f"{problem}; the task cannot run again: {error}"
         if not runs_again:
             return with_rerun_remedy(problem, self._job_id)
-        if kept.executor not in self._warned:
-            self._warned.add(kept.executor)
+        if kept.row.executor not in self._warned:
+            self._warned.add(kept.row.executor)
             log.warning(
                 "results of job %s were lost with executor %s; waiting for their tasks to run again",
                 self._job_id,
-                escape(kept.address or kept.executor),
+                escape(kept.row.address or kept.row.executor),
             )
         return None

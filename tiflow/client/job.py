@@ -19,10 +19,9 @@ from tiflow.client.connection import Connection
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
-from tiflow.client.job_results import JobReader, Results
 from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.results import Result
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from tiflow.client.results import JobReader, Result, Results
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from tiflow.python.future import Future, HasFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -47,8 +46,10 @@ else:  # most commands do not need them
     job_file = Deferred("tiflow.spec.job_file")
 
 PROGRESS_POLL_S = 0.25  #: time between two looks at a job whose progress is shown and cannot be watched
+ANSWER_S = 1.0  #: time that the masters have for their answer after the timeout of a wait
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
+T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 
@@ -80,7 +81,7 @@ class Job(HasFuture[R_co]):
             timeout: Time limit, in seconds or as in "30s". With 0, the job must have ended. Default: unlimited.
 
         Raises:
-            TimeoutError: The job has not ended in time. It keeps running.
+            TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
             TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
             Canceled: The job was canceled.
         """
@@ -132,46 +133,55 @@ class Job(HasFuture[R_co]):
             progress: Show the progress on stderr: a bar in a terminal, otherwise a line every few seconds.
 
         Raises:
-            TimeoutError: The job has not ended in time. It keeps running.
+            TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
         """
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         deadline_s = time.monotonic() + timeout_s
-        job = self._show_progress(deadline_s) if progress else self._wait_until(deadline_s)
+        states = self._states(deadline_s, PROGRESS_POLL_S if progress else math.inf)
+        try:
+            job = follow(states) if progress else next(states)
+        except Unavailable as error:
+            if time.monotonic() < deadline_s:
+                raise
+            raise TimeoutError(f"the state of job {self.id} is unknown after {timeout_s:g} s: {error}") from None
         if not job.ended:
             raise TimeoutError(f"job {self.id} is still {job.state} after {timeout_s:g} s{how_far(job)}")
         return job
 
-    def _wait_until(self, deadline_s: float) -> JobInfo:
-        """Return the state of the job when it has ended, or at the deadline."""
+    def _states(self, deadline_s: float, interval_s: float) -> Iterator[JobInfo]:
+        """Yield the state of the job after each interval, and for the last time at its end or at the deadline."""
+        masters = self._client._masters
+
+        def call(request: api.Request[T]) -> T:
+            left_s = max(deadline_s - time.monotonic(), 0)
+            return masters.call(request, timeout_s=min(masters.timeout_s, left_s + ANSWER_S))
+
+        due_s = min(deadline_s, time.monotonic() + interval_s)
         while True:
-            wait_s = min(max(deadline_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
-            ended = self._client._masters.call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
+            wait_s = min(max(due_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
+            ended = call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
             for job in ended:
                 if job.state == "succeeded" and job.succeeded == job.total and not job.long_running:
-                    return job  # `info` would have nothing to add
-            is_late = time.monotonic() >= deadline_s
-            if ended or is_late:
-                job = self.info()
-                if job.ended or is_late:  # otherwise it was retried
-                    return job
-
-    def _show_progress(self, deadline_s: float) -> JobInfo:
-        def states(job: JobInfo) -> Iterator[JobInfo]:
-            yield job
-            while not job.ended and time.monotonic() < deadline_s:
-                job = self._wait_until(min(deadline_s, time.monotonic() + PROGRESS_POLL_S))
+                    yield job  # `info` would have nothing to add
+                    return
+            now_s = time.monotonic()
+            if not ended and now_s < due_s:
+                continue
+            job = call(api.GetJob(self.id, False, own_task(), self.uid))
+            if job.ended or now_s >= due_s:  # otherwise it was retried
                 yield job
+            if job.ended or now_s >= deadline_s:
+                return
+            due_s = min(deadline_s, now_s + interval_s)
 
-        return follow(states(self.info()))
-
-    def as_future(self) -> Future[R_co]:
+    def _as_future(self) -> Future[R_co]:
         """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""
         future: Future[R_co] = Future()
         self._client._job_waiter.add(self.uid, future, self.result)
         return future
 
     def __await__(self) -> Generator[Any, None, R_co]:
-        future = self.as_future()
+        future = self._as_future()
         try:
             return (yield from future.__await__())
         finally:
@@ -508,7 +518,7 @@ def task_ends(job: Job[Any]) -> Iterator[Ended]:
 
 def cursors(job: Job[Any]) -> dict[str, int]:
     """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""
-    request = api.WatchJob(job.id, job.uid, NO_ROWS, rows_only=True)
+    request = api.WatchJob(job.id, job.uid, NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
         return {one.group: one.cursor for one in next(updates).placed}
 

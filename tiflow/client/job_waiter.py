@@ -2,12 +2,13 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from tiflow.client.threads import Threads, fail, resolve
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import MasterChannel
@@ -30,6 +31,7 @@ class JobWaiter:
         self._masters = masters
         self._lock = threading.Lock()
         self._waits: dict[int, dict[Future[Any], _Wait]] = {}  #: by uid; the jobs to ask about next come first
+        self._readers = Threads("tiflow-jobs", READ_THREADS)
         self._added_s = 0.0
         self._thread: threading.Thread | None = None
 
@@ -43,15 +45,14 @@ class JobWaiter:
                 self._thread.start()
 
     def _run(self) -> None:
-        readers = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="tiflow-jobs")
         while request := self._next_request():
             try:
                 for job in self._masters.call(request):
-                    _read_in(readers, self._take(job.uid))
+                    waits = self._take(job.uid)  # its result is read once, for all of its futures
+                    self._readers.run(partial(resolve, waits, next(iter(waits.values())).read))
             except Exception as error:  # noqa: BLE001  nobody else would end the futures
                 for uid in request.uids:
-                    _fail(self._take(uid), error)
-        readers.shutdown(wait=False)
+                    fail(self._take(uid), error)
 
     def _next_request(self) -> api.WaitJobs | None:
         """Drop the canceled futures, and return the request for the others; None if the thread can end."""
@@ -74,30 +75,3 @@ class JobWaiter:
     def _take(self, uid: int) -> dict[Future[Any], _Wait]:
         with self._lock:
             return self._waits.pop(uid, {})
-
-
-def _read_in(readers: ThreadPoolExecutor, waits: dict[Future[Any], _Wait]) -> None:
-    """Read the result of a job once, for all of its futures."""
-    read = next(iter(waits.values())).read
-    try:
-        readers.submit(resolve, waits, read)
-    except RuntimeError:  # the program is ending, and its exit functions wait for the futures
-        resolve(waits, read)
-
-
-def resolve(futures: Iterable[Future[Any]], read: Callable[[], Any]) -> None:
-    """Give the value or the exception of `read` to the futures that are not canceled."""
-    try:
-        value = read()
-    except BaseException as error:  # noqa: BLE001  a task may raise anything
-        _fail(futures, error)
-        return
-    for future in futures:
-        with suppress(InvalidStateError):
-            future.set_result(value)
-
-
-def _fail(futures: Iterable[Future[Any]], error: BaseException) -> None:
-    for future in futures:
-        with suppress(InvalidStateError):  # it was canceled
-            future.set_exception(error)

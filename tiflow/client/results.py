@@ -1,25 +1,43 @@
-"""Collects the results of a job.
-
-The end of each task is a row in the log. It contains a small result, or the location of a large one, which is kept by
-the executor that ran the task. If that executor is gone, the task runs again, and its new row is awaited.
-"""
+"""The results of a job, as `Job.result` and `Job.results` return them: one for each task, read on demand."""
 
 import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+import weakref
+from collections import OrderedDict
+from collections.abc import Generator, Iterable, Iterator
+from concurrent.futures import wait
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, TypeVar
 
-from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
-from tiflow.errors import RemoteError
+from tiflow.base.startup import Deferred
+from tiflow.client.connection import Connection
+from tiflow.client.fetch import Fetcher, Kept
+from tiflow.client.job_list import LIST_MAX
+from tiflow.client.outcomes import FETCH_THREADS, Outcome, OutcomeReader
+from tiflow.client.threads import WAIT_S_MAX, Threads, resolve
+from tiflow.errors import Canceled, NotFound, TaskFailed
 from tiflow.python.encoding import NoJson, decode_plain
+from tiflow.python.future import Future
+from tiflow.rpc import api
+from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe_with_notes
-from tiflow.spec.model import MASTER_GROUP, decode_exception, decode_results
-from tiflow.views.records import Ended, JobUpdate
+from tiflow.spec.model import MASTER_GROUP
+from tiflow.views.records import JobInfo, JobUpdate
 
-FETCH_THREADS = 8
+if TYPE_CHECKING:
+    import asyncio
+
+    from tiflow.python import calls
+else:  # most commands do not need them
+    asyncio = Deferred("asyncio")
+    calls = Deferred("tiflow.python.calls")
+
+T = TypeVar("T")
+Key: TypeAlias = tuple[str, int]  #: (group, index)
+
 FETCH_AHEAD = 32  #: maximum number of results that are fetched in advance
 FETCH_AHEAD_BYTES = 16 << 20  #: maximum size of these results together
 RERUN_PAUSE_S = 0.3
@@ -60,251 +78,270 @@ class Result:
         return self.state == "succeeded"
 
 
-Key: TypeAlias = tuple[str, int]  #: (group, index)
-Encoded: TypeAlias = tuple[bytes, int, str]  #: (encoded outcome, attempt, the error if it is an exception)
+class JobReader:
+    """One pass over the results of a job. `pickles` and `rerun_lost` are as in `Job.results`."""
 
-
-class Collector:
-    """Yields the result of each task of a job.
-
-    Args:
-        watch: Called with a function that returns the next row. Yields updates from that row on, until the job ends.
-        fetch: Fetches a large result. It is called in threads.
-        states: Called with (group, start). Returns the states of some tasks from `start` on. This is needed for tasks
-            without a row: commands that succeeded, and canceled or skipped tasks.
-        decode: Decodes a value just before its result is yielded.
-    """
-
-    def __init__(
-        self,
-        watch: Callable[[Callable[[], int]], Iterator[JobUpdate]],
-        fetch: Callable[[Kept, threading.Event, Callable[[Kept], int]], Fetched],
-        states: Callable[[str, int], dict[int, str]],
-        decode: Callable[[bytes], Any],
-    ) -> None:
-        self._watch = watch
-        self._fetch = fetch
-        self._states = states
-        self._decode = decode
-        self._page: tuple[str, dict[int, str]] = ("", {})
-        self._not_run: dict[str, int] = {}  #: group → number of canceled or skipped tasks
+    def __init__(self, client: Connection, id: str, uid: int, *, pickles: bool = True, rerun_lost: bool = False):
+        self.is_abandoned = False  #: set by another thread to end the reading at the next update
+        self._masters, self._id, self._uid = client._masters, id, uid
+        fetcher = Fetcher(client._masters, client._executors, id, uid, is_retry=rerun_lost)
+        self._reader = OutcomeReader(fetcher, pickles=pickles)
+        self._decode = calls.decode if pickles else decode_plain
+        self._job = JobInfo()  #: as of the latest update
+        self._updates: Iterator[JobUpdate] | None = None
+        self._has_all_rows = False
+        self._watches = 0  #: number of watches opened so far
+        self._done: dict[str, bytearray] = {}  #: by group, one byte per task: 1 if its result was yielded
+        self._not_run: dict[str, int] = {}  #: by group, the number of canceled or skipped tasks
         #: groups that have no results and no failures: workers that were stopped or removed, and groups with
         #: `on = "failure"` in a job that has finished
         self._stopped: set[str] = set()
-        self._threads: tuple[ThreadPoolExecutor, threading.Event] | None = None  #: for fetches, and their stop
-        self._updates: Iterator[JobUpdate] | None = None
-        self._ended = False
-        self._job_ended = False  #: according to the latest update; rows may be left to read
-        self._next_row = 0
-        self._done: dict[str, bytearray] = {}  #: group → one byte per task: 1 if its result was yielded
-        self._results: dict[Key, Result | Encoded | Kept] = {}  #: results that were not yielded yet, oldest first
-        self._fetching: dict[Key, tuple[Kept, Future[Fetched]]] = {}
-        self._watches = 0  #: number of watches opened so far
-        self._lost: dict[Key, tuple[Kept, int]] = {}  #: results whose tasks run again, and the watch at the loss
+        self._states: dict[Key, str] = {}  #: of some tasks without a row
+        self._arrived: OrderedDict[Key, Outcome] = OrderedDict()  #: not yielded yet; oldest first
+        self._threads = Threads("tiflow-fetch", FETCH_THREADS)
+        self._fetching: dict[Key, tuple[Kept, Future[Outcome | None]]] = {}
+        self._lost: dict[Key, tuple[Outcome, int]] = {}  #: results whose tasks run again, and the watch at the loss
 
-    def close(self) -> None:
-        if self._threads is not None:
-            pool, stop = self._threads
-            stop.set()
-            pool.shutdown(wait=False, cancel_futures=True)
-        self._updates = None
+    def records(self, *, ordered: bool) -> Generator[Result, None, None]:
+        """Yield the result of each task as soon as it is available."""
+        try:
+            if not ordered:
+                yield from self._arrivals()
+            yield from self._remaining()
+        finally:
+            self._reader.stop.set()
+            self._updates = None
 
-    def ordered(self) -> Iterator[Result]:
-        """Yield the results sorted by group and index."""
-        yielded = 0
-        while yielded < len(self._done) or self._read_update():
-            for group in list(self._done)[yielded:]:  # an open job may get more groups
-                yielded += 1
-                for index in range(len(self._done[group])):
-                    result = self._wait_for((group, index))
-                    if group not in self._stopped:
-                        yield result
+    def values(self, *, ordered: bool, return_exceptions: bool) -> Generator[Any, None, None]:
+        """Yield the value of each task, and raise or yield the exception of a task without a value."""
+        with closing(self.records(ordered=ordered)) as records:
+            for record in records:
+                if record.ok:
+                    yield record.value
+                elif return_exceptions:
+                    yield self._exception(record)
+                else:
+                    raise self._exception(record)
+                del record  # free its memory while waiting for the next one
 
-    def arrivals(self) -> Iterator[Result]:
-        """Yield the results in the order of their arrival."""
-        while True:
-            for key, entry in list(self._results.items()):
-                if not isinstance(entry, Kept):
-                    yield self._finish(key, entry)
-                    continue
-                while not self._has_room(entry):
-                    yield from self._fetched(WAIT_S_MAX)
-                if self._results.get(key) is entry and key not in self._fetching:
-                    self._start(key, entry)
-            yield from self._fetched(0)
-            if self._read_update():
-                continue
-            if self._fetching:
-                yield from self._fetched(WAIT_S_MAX)
-            elif self._lost:
-                self._retry_lost()
-            elif not self._results:
-                break
-        for group, done in self._done.items():
-            for index in range(len(done)):
-                if not done[index] and group not in self._stopped:
-                    yield self._finish((group, index), self._result_without_row((group, index)))
+    def result(self) -> Any:
+        """Wait for the end of the job, and return its value or the list of its values."""
+        records = list(self.records(ordered=True))
+        missing = [record for record in records if not record.ok]
+        failed = [record for record in missing if record.state == "failed"]  # the cause of other missing results
+        if missing:
+            raise self._exception((failed or missing)[0])
+        if self._job.is_map:
+            return [record.value for record in records]
+        return records[0].value
 
-    def _wait_for(self, key: Key) -> Result:
-        while True:
-            entry = self._results.get(key)
-            if type(entry) is tuple:
-                return self._finish(key, entry)
-            if isinstance(entry, Kept):
-                self._fetch_ahead(key)
-                if (result := self._finish_fetch(key)) is not None:
-                    return result
-            elif entry is not None:
-                return self._finish(key, entry)
-            elif not self._read_update():
-                if key not in self._lost:
-                    return self._finish(key, self._result_without_row(key))
-                self._retry_lost()
+    def _exception(self, record: Result) -> BaseException:
+        job = self._job
+        if record.exception is not None:
+            return record.exception
+        if record.state == "canceled" and job.state != "failed":
+            return Canceled(f"job {self._id} was canceled")
+        reason = record.error
+        if record.state == "canceled" or job.durable:
+            reason = job.error or reason
+        return TaskFailed(reason, self._id, record.group, record.index)
 
-    def _fetch_ahead(self, key: Key) -> None:
-        group, first = key
-        for index in range(first, first + FETCH_AHEAD):
-            entry = self._results.get((group, index))
-            if isinstance(entry, Kept) and (group, index) not in self._fetching:
-                if index > first and not self._has_room(entry):
-                    return
-                self._start((group, index), entry)
-
-    def _has_room(self, kept: Kept) -> bool:
-        """Whether one more result may be fetched in advance."""
-        sizes = [other.size_bytes for other, _ in self._fetching.values()]
-        return not sizes or (len(sizes) < FETCH_AHEAD and sum(sizes) + kept.size_bytes <= FETCH_AHEAD_BYTES)
-
-    def _start(self, key: Key, kept: Kept) -> None:
-        if self._threads is None:
-            self._threads = ThreadPoolExecutor(FETCH_THREADS, thread_name_prefix="tiflow-fetch"), threading.Event()
-        pool, stop = self._threads
-        self._fetching[key] = (kept, pool.submit(self._fetch, kept, stop, self._first_needed_row))
-
-    def _first_needed_row(self, lost: Kept) -> int:
-        """Return the first row with a result that was lost with the same executor and was not yielded yet."""
-        kept = [entry for entry in list(self._results.values()) if isinstance(entry, Kept)]
-        return min((entry.row for entry in kept if entry.executor == lost.executor), default=lost.row)
-
-    def _fetched(self, timeout_s: float) -> Iterator[Result]:
-        """Yield the results that were fetched. Waits for up to `timeout_s` if there are none."""
-        wait([future for _, future in self._fetching.values()], timeout_s, return_when=FIRST_COMPLETED)
-        for key in [key for key, (_, future) in self._fetching.items() if future.done()]:
-            if (result := self._finish_fetch(key)) is not None:
+    def _arrivals(self) -> Iterator[Result]:
+        """Yield the results of the tasks that have a row, in the order of the rows."""
+        while self._arrived or self._wait_for_rows():
+            if self._arrived and (result := self._take(next(iter(self._arrived)), self._arrived)) is not None:
                 yield result
 
-    def _finish_fetch(self, key: Key) -> Result | None:
-        """Wait for a fetch and return its result; None if the task runs again, or has already run again."""
-        kept, future = self._fetching.pop(key)
+    def _remaining(self) -> Iterator[Result]:
+        """Yield the results that were not yielded yet, sorted by group and index."""
+        count = 0
+        while count < len(self._done) or self._read_update():
+            for group, done in list(self._done.items())[count:]:  # an open job may get more groups
+                count += 1
+                for index in range(len(done)):
+                    if not done[index]:
+                        result = self._wait_for(group, index)
+                        if group not in self._stopped:
+                            yield result
+
+    def _wait_for(self, group: str, index: int) -> Result:
+        key = group, index
+        while True:
+            if key in self._arrived:
+                if (result := self._take(key, None)) is not None:
+                    return result
+            elif key in self._lost:
+                self._wait_for_rows()
+            elif not self._read_update():
+                return self._result_without_row(key)
+
+    def _take(self, key: Key, following: Iterable[Key] | None) -> Result | None:
+        """Return the result of a task whose row has arrived; None if the task runs again, or has run again.
+
+        `following` has the tasks whose results are needed next. Default: the next ones in the group.
+        """
+        outcome = self._arrived[key]
+        if isinstance(outcome.data, Kept):
+            group, first = key
+            self._fetch_ahead(key, following or ((group, index) for index in range(first, first + FETCH_AHEAD)))
+            fetched = self._wait_for_fetch(key, outcome)
+            if fetched is None:
+                return None
+            outcome = fetched
+        del self._arrived[key]
+        self._done[outcome.group][outcome.index] = 1
+        return self._result_of(outcome)
+
+    def _fetch_ahead(self, needed: Key, keys: Iterable[Key]) -> None:
+        for key in islice(keys, FETCH_AHEAD):
+            outcome = self._arrived.get(key)
+            if outcome is None or not isinstance(outcome.data, Kept) or key in self._fetching:
+                continue
+            size_bytes = sum(kept.file.size_bytes for kept, _ in self._fetching.values())
+            if key != needed and size_bytes + outcome.data.file.size_bytes > FETCH_AHEAD_BYTES:
+                return
+            future: Future[Outcome | None] = Future()
+            self._fetching[key] = outcome.data, future
+            self._threads.run(partial(resolve, [future], partial(self._reader.fetch, outcome, self._first_row)))
+
+    def _first_row(self, lost: Kept) -> int:
+        """Return the first row with a result that was lost with the same executor and was not yielded yet."""
+        rows = [one.data.row for one in list(dict.values(self._arrived)) if isinstance(one.data, Kept)]
+        return min((row.row for row in rows if row.executor == lost.row.executor), default=lost.row.row)
+
+    def _wait_for_fetch(self, key: Key, outcome: Outcome) -> Outcome | None:
+        _, future = self._fetching.pop(key)
         while not future.done():
             wait([future], WAIT_S_MAX)
         fetched = future.result()
-        if self._done[key[0]][key[1]]:
-            return None
-        if isinstance(fetched, bytes):
-            return self._finish(key, (fetched, kept.attempt, kept.error))
-        if isinstance(fetched, str) and kept.error:  # only the description of the exception is left
-            return self._finish(key, (b"", kept.attempt, kept.error))
-        if isinstance(fetched, str):
-            while self._job_ended and self._results.get(key) is kept and self._read_update():
+        if fetched is None:
+            self._lost[key] = self._arrived.pop(key), self._watches
+            self._has_all_rows = False  # the job runs again
+        elif fetched.data is None:
+            while self._job.ended and self._arrived[key] is outcome and self._read_update():
                 pass  # a later row has the result if another reader had the task run again
-            if self._results.get(key, kept) is not kept:
+            if self._arrived[key] is not outcome:
                 return None
-            return self._finish(key, Result(*key, None, fetched, kept.attempt, "failed"))
-        if self._results.get(key) is kept:
-            del self._results[key]
-            self._lost[key] = (kept, self._watches)
-        self._ended = False  # the job runs again
-        return None
+        return fetched
 
-    def _retry_lost(self) -> None:
-        """Fetch lost results again if the job has ended without a new row for them."""
-        for key, (kept, watch) in list(self._lost.items()):
+    def _result_of(self, outcome: Outcome) -> Result:
+        group, index, attempt = outcome.group, outcome.index, outcome.attempt
+        if outcome.error:
+            return Result(group, index, None, outcome.error, attempt, "failed", outcome.load_exception())
+        try:
+            value = self._decode(outcome.data) if outcome.data else None  # type: ignore[arg-type]  # it was fetched
+        except NoJson as error:
+            reason = f"the task succeeded, but its result has no JSON copy: {error}; use Job.results in Python"
+            return Result(group, index, None, reason, attempt, "failed")
+        except Exception as error:  # noqa: BLE001  unpickling may raise anything
+            reason = f"its result cannot be loaded here: {describe_with_notes(error)}"
+            return Result(group, index, None, reason, attempt, "failed", error)
+        return Result(group, index, value, "", attempt, "succeeded")
+
+    def _result_without_row(self, key: Key) -> Result:
+        """Commands that succeeded have no row, and neither have canceled or skipped tasks."""
+        group, index = key
+        if self._not_run[group] and key not in self._states:
+            with suppress(NotFound):  # the group was dropped
+                tasks = self._masters.call(api.ListTasks(self._id, group, index, LIST_MAX, uid=self._uid))
+                self._states = {(group, task.index): task.state for task in tasks}
+        if not self._not_run[group] or self._states.get(key) == "succeeded":
+            return Result(group, index, None, "", 0, "succeeded")
+        state = self._states.get(key, "canceled")
+        return Result(group, index, None, state, 0, state)
+
+    def _wait_for_rows(self) -> bool:
+        """Like `_read_update`. If the job has ended without a new row for a lost result, that is fetched again."""
+        if self._read_update():
+            return True
+        if not self._lost:
+            return False
+        for key, (outcome, watch) in list(self._lost.items()):
             if watch < self._watches:
                 # there was none in a later watch either, so the executor came back before the task was run again
                 time.sleep(RERUN_PAUSE_S)
-                self._results[key] = kept
+                self._arrived[key] = outcome
                 del self._lost[key]
-        self._ended = False
-
-    def _result_without_row(self, key: Key) -> Result:
-        """Return the result of a task that has no row although the job has ended."""
-        group, index = key
-        state = "succeeded"
-        if self._not_run[group]:
-            if self._page[0] != group or index not in self._page[1]:
-                self._page = (group, self._states(group, index))
-            state = self._page[1].get(index, "canceled")
-        return Result(group, index, None, "" if state == "succeeded" else state, 0, state)
-
-    def _finish(self, key: Key, result: Result | Encoded) -> Result:
-        self._results.pop(key, None)
-        self._done[key[0]][key[1]] = 1
-        if isinstance(result, Result):
-            return result
-        data, attempt, raised = result
-        if raised:
-            return Result(*key, None, raised, attempt, "failed", _load_exception(data, raised))
-        try:
-            return Result(*key, self._decode(data) if data else None, "", attempt, "succeeded")
-        except NoJson as error:
-            reason = f"the task succeeded, but its result has no JSON copy: {error}; use Job.results in Python"
-            return Result(*key, None, reason, attempt, "failed")
-        except Exception as error:  # noqa: BLE001  unpickling may raise anything
-            reason = describe_with_notes(error)
-            return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed", error)
+        self._has_all_rows = False
+        return True
 
     def _read_update(self) -> bool:
         """Read the next update. Return False if the job has ended and all rows were read."""
-        if self._ended:
+        if self._has_all_rows:
             return False
         if self._updates is None:
-            self._updates = self._watch(lambda: self._next_row)
+            id, uid, reader = self._id, self._uid, self._reader
+            self._updates = self._masters.stream(lambda: api.WatchJob(id, uid, reader.next_row, waiter=own_task()))
             self._watches += 1
         update = next(self._updates, None)
+        if self.is_abandoned:
+            raise Canceled(f"the results of job {self._id} are no longer read")
         if update is None:
-            self._updates, self._ended = None, True
+            self._updates, self._has_all_rows = None, True
             return False
-        self._job_ended = update.job.ended
-        is_durable = update.job.durable  # its result is that of its function
-        for group in update.job.groups[:1] if is_durable else update.job.groups:
+        self._note_groups(update.job)
+        for outcome in self._reader.read(update):
+            if update.job.durable and outcome.group != MASTER_GROUP:
+                continue
+            if not self._done[outcome.group][outcome.index]:  # otherwise another client had the task run again
+                key = outcome.group, outcome.index
+                self._arrived[key] = outcome
+                self._lost.pop(key, None)
+                self._fetching.pop(key, None)  # it is about an earlier attempt
+        return True
+
+    def _note_groups(self, job: JobInfo) -> None:
+        self._job = job
+        for group in job.groups[:1] if job.durable else job.groups:  # a workflow has the result of its function
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
             self._not_run[group.name] = group.canceled + group.skipped
-        if update.job.long_running:
-            current = {group.name for group in update.job.groups if not group.canceled}
+        if job.long_running:
+            current = {group.name for group in job.groups if not group.canceled}
             self._stopped = self._done.keys() - current - {MASTER_GROUP}
-        elif update.job.state == "succeeded":
-            self._stopped = {group.name for group in update.job.groups if group.skipped}
-        for row in update.rows:
-            if row.row >= self._next_row:
-                if not is_durable or row.group == MASTER_GROUP:
-                    self._add_row(row)
-                self._next_row = row.row + 1
-        return True
-
-    def _add_row(self, row: Ended) -> None:
-        values = decode_results(row.results) if row.results else [b""] * (row.stop - row.start)
-        if row.exception and self._decode is not decode_plain:  # an exception is a pickle
-            values = [decode_exception(row.exception)] * len(values)
-        for index, value in enumerate(values, start=row.start):
-            key = (row.group, index)
-            if self._done[row.group][index]:
-                continue  # another client had the task run again
-            self._lost.pop(key, None)
-            if row.outcome != "succeeded" and not row.exception:
-                self._results[key] = Result(*key, None, row.error or row.outcome, row.attempt, "failed")
-            elif isinstance(value, bytes):
-                self._results[key] = (value, row.attempt, row.error)
-            else:
-                self._results[key] = Kept.of(row, index, value)
+        elif job.state == "succeeded":
+            self._stopped = {group.name for group in job.groups if group.skipped}
 
 
-def _load_exception(data: bytes, description: str) -> BaseException:
-    """Return the encoded exception of a task. Without valid data, only its description is known."""
-    if data:
-        from tiflow.python.raised import Raised  # readers of JSON never need it
+class Results(Generic[T]):
+    """The results of a job, as `Job.results` returns them. Read them with `for` or `async for`."""
 
-        with suppress(ValueError):
-            return Raised.decode(data).load()
-    return RemoteError(description)
+    def __init__(self, reader: JobReader, items: Generator[T, None, None]) -> None:
+        self._items = items
+        self._pending: Future[list[T]] | None = None  #: the next item, if a wait for it was canceled
+        self._abandon = weakref.finalize(self, setattr, reader, "is_abandoned", True)
+        self._abandon.atexit = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        pending, self._pending = self._pending, None
+        if pending is not None:
+            return next(iter(pending.result()))
+        return next(self._items)
+
+    def close(self) -> None:
+        """Stop reading. The job keeps running."""
+        self._abandon()
+        if self._pending is None:  # otherwise a thread is reading
+            self._items.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        future, self._pending = self._pending, None
+        if future is None:
+            future, first = Future(), islice(self._items, 1)
+            # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
+            arguments = [future], lambda: list(first)
+            threading.Thread(target=resolve, args=arguments, name="tiflow-results", daemon=True).start()
+        try:
+            found = await future
+        except asyncio.CancelledError:
+            self._pending = future
+            raise
+        if not found:
+            raise StopAsyncIteration
+        return found[0]

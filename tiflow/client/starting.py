@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument
-from tiflow.python.specs import group_spec
+from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import job_file, sources
@@ -102,14 +103,14 @@ def start_command(
         count = items_count(blocks)
     elif count is None:
         count = 1
-    work = job_file.command(argv, os.fspath(cwd), result, submission.current_directory())
+    work = job_file.command(argv, os.fspath(cwd), result, current_directory())
     submission.check_imported()
     group = _group(work, given, count=count, items=blocks, stdin=stdin)
     return ship_and_submit(client, job_spec((group,), given), upload_for(client, given))
 
 
 def _group(work: Work, options: dict[str, Any], **fields: Any) -> GroupSpec:
-    return group_spec("main", work, options, **fields, directory=submission.current_directory())
+    return group_spec("main", work, options, **fields, directory=current_directory())
 
 
 def start_spec(
@@ -194,13 +195,22 @@ def ship_and_submit(client: Connection, spec: JobSpec, upload: Upload, from_job:
         return submit(client, spec.id, request)
 
 
-def submit(client: Connection, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> Job[Any]:
-    """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time."""
+def submit(
+    client: Connection,
+    id: str,
+    request: Callable[[str, str, int], api.Request[JobInfo]],
+    prefix: str = "j",
+    stop: Event | None = None,
+) -> Job[Any]:
+    """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time.
+
+    A generated id begins with `prefix`. For `stop`, see `MasterChannel.call`.
+    """
     while not id:
         with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
-            return submit(client, _new_id(client), request)
+            return submit(client, prefix + _new_id(client).removeprefix("j"), request, stop=stop)
     with ids.submission_token() as token:
-        job = client._masters.call(request(id, token, client._clock.now_ms()))
+        job = client._masters.call(request(id, token, client._clock.now_ms()), stop=stop)
     return Job(client, job.id, job.uid)
 
 

@@ -2,11 +2,11 @@
 
 import logging
 import multiprocessing.process
-import os
 import sys
 from collections.abc import Callable, Iterable, Sequence, Sized
 from itertools import islice, starmap
 from pathlib import Path
+from threading import Event
 from typing import Any, NamedTuple
 
 from msgspec import Raw, msgpack
@@ -19,6 +19,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
 from tiflow.python import calls, pickler, running, versions
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain
+from tiflow.python.specs import current_directory
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
@@ -67,14 +68,6 @@ def _warn_about_script(group: str, command: Command) -> None:
             group,
             placeholders.REMEDY,
         )
-
-
-def current_directory() -> str:
-    """Return the current directory; "" if it was removed."""
-    try:
-        return os.getcwd()
-    except FileNotFoundError:
-        return ""
 
 
 def python_work(
@@ -177,9 +170,9 @@ def _root_of(module_name: str) -> list[str]:
     return [str(Path(file).absolute().parents[depth])]
 
 
-def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...]) -> int:
+def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...], stop: Event | None = None) -> int:
     """Count the slots of matching executors. Raises FailedPrecondition if all run another minor version of Python."""
-    listed = masters.call(ListExecutors())
+    listed = masters.call(ListExecutors(), stop=stop)
     others = tuple(selector for selector in selectors if selector.key != versions.LABEL and can_match(selector))
     matching = [each for each in listed if each.state == "alive" and matches(others, each.labels)]
     found = {each.labels[versions.LABEL] for each in matching}

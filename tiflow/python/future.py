@@ -21,7 +21,7 @@ def seconds_of(timeout: Any) -> float | None:
 class HasFuture(Generic[T_co]):
     """The base class of jobs, which count as futures in waits and among the arguments of calls."""
 
-    def as_future(self) -> standard.Future[Any]:
+    def _as_future(self) -> standard.Future[Any]:
         """Return a new future of the result. Canceling that future only ends the wait."""
         raise NotImplementedError
 

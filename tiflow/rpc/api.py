@@ -68,6 +68,7 @@ REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 HOSTS_PER_PAGE = 100
 WAITED_JOBS_MAX = 2_000
+WATCHED_JOBS_MAX = 1_000
 WAIT_MS_MAX = 1_000  #: of `WaitJobs`; shorter than a client's time limit for one attempt
 TTL_MS_MAX = 3_650 * 86_400_000
 
@@ -263,11 +264,7 @@ class ContinueJob(Request[JobInfo], frozen=True):
 
 
 class WatchJob(Request[JobUpdate], frozen=True):
-    """Stream the changes of a job until it has ended, at most every 20 ms, with its rows from `from_row` on.
-
-    With `rows_only`, updates are sent as soon as there are rows, and contain only the state of the job. The placement
-    progress of its groups is sent at most every 50 ms.
-    """
+    """Stream the changes of a job until it has ended, at most every 20 ms, with its rows from `from_row` on."""
 
     right = Right(VIEWER, is_audited=True, job="id", uid="uid")
     reads = True
@@ -275,7 +272,20 @@ class WatchJob(Request[JobUpdate], frozen=True):
     id: Text
     uid: Count = 0  #: uid of the submission; 0: the current job with this id
     from_row: Count = 0
-    rows_only: bool = False
+    waiter: Task | None = None
+
+
+class WatchCalls(Request[JobUpdate], frozen=True):
+    """Stream the rows of the jobs that hold the calls of a client, as soon as they exist, until all jobs have ended.
+
+    The placement progress is sent at most every 50 ms. Of its job, an update has only the uid. The last update of a
+    job also has its state, or "deleted", and its error. An update with uid 0 says that there is nothing else to send.
+    """
+
+    right = Right(SUBMITTER)
+    reads = True
+    streams = True
+    jobs: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=WATCHED_JOBS_MAX)]  #: uid and first row of each
     waiter: Task | None = None
 
 

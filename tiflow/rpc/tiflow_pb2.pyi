@@ -671,14 +671,16 @@ class LogsRequest(_message.Message):
     def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ..., tail_lines: _Optional[int] = ..., timestamps: bool = ...) -> None: ...
 
 class OutputRequest(_message.Message):
-    __slots__ = ("job_uid", "position", "follow")
+    __slots__ = ("job_uid", "position", "follow", "reader")
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    READER_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
     position: int
     follow: bool
-    def __init__(self, job_uid: _Optional[int] = ..., position: _Optional[int] = ..., follow: bool = ...) -> None: ...
+    reader: str
+    def __init__(self, job_uid: _Optional[int] = ..., position: _Optional[int] = ..., follow: bool = ..., reader: _Optional[str] = ...) -> None: ...
 
 class OutputPiece(_message.Message):
     __slots__ = ("group", "index", "stream", "data", "position")

@@ -199,7 +199,7 @@ class ExecutorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Output(self, request, context):
-        """The output of a pool's calls on this executor: the newest MiB and, with `follow`, all further output.
+        """The output of a client's calls on this executor: the newest MiB and, with `follow`, all further output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

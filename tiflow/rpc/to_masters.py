@@ -48,6 +48,23 @@ BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round 
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
 
 
+class Stop(threading.Event):
+    """An event with which another thread ends the attempts of a request. Setting it also cancels a stream."""
+
+    _call: Any = None
+
+    def attach(self, call: Any) -> None:
+        """Cancel this call, too, when the event is set."""
+        self._call = call
+        if self.is_set():
+            call.cancel()
+
+    def set(self) -> None:
+        super().set()
+        if self._call is not None:
+            self._call.cancel()
+
+
 class MasterChannel:
     """A channel to the masters of a cluster. Thread-safe.
 
@@ -135,6 +152,7 @@ class MasterChannel:
         *,
         timeout_s: float | None = None,
         done_if: type[TiflowError] | None = None,
+        stop: threading.Event | None = None,
     ) -> Reply:
         """Send a request to the masters until one of them answers, and return its reply.
 
@@ -143,6 +161,7 @@ class MasterChannel:
             timeout_s: Time after which the call fails. Default: that of the channel.
             done_if: Error that shows that an earlier attempt of the same write succeeded, for example NotFound for
                 a deletion. The reply is then None.
+            stop: Once this is set, no further attempt is made.
 
         Raises:
             Rejected: The master refused the request.
@@ -153,6 +172,8 @@ class MasterChannel:
         kind, data, write = type(request), api.encode_request(request), not request.reads
         attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:
+            if stop is not None and stop.is_set():
+                raise OutcomeUnknown("the request was given up")
             address = attempts.address
             metadata = self.metadata(address)
             try:
@@ -201,9 +222,14 @@ class MasterChannel:
                     return
 
     def stream(
-        self, request: Callable[[], api.Request[Reply]], *, moves: bool = False, limit_s: float | None = STREAM_S_MAX
+        self,
+        request: Callable[[], api.Request[Reply]],
+        *,
+        moves: bool = False,
+        limit_s: float | None = STREAM_S_MAX,
+        stop: Stop | None = None,
     ) -> Generator[Reply, None, None]:
-        """Yield the messages of a stream until a master ends it.
+        """Yield the messages of a stream until a master ends it, or until `stop` is set.
 
         If the stream breaks or lasts `limit_s`, it is reopened with a new `request()`. Raises the errors of
         `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
@@ -216,6 +242,8 @@ class MasterChannel:
             kind, metadata = type(sent), self.metadata(address)
             method = self.channel(address).unary_stream(api.path(kind))
             call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
+            if stop is not None:
+                stop.attach(call)
             try:
                 for message in call:
                     received = True
@@ -227,6 +255,8 @@ class MasterChannel:
                 else:
                     return
             except grpc.RpcError as error:
+                if stop is not None and stop.is_set():
+                    return
                 if self._has_new_token(error, address, metadata):
                     continue
                 if received and limit_s is None:

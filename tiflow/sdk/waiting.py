@@ -107,7 +107,7 @@ def _completed(
 ) -> Generator[tuple[Any, standard.Future[Any]], None, None]:
     """Yield each of the futures and jobs with its future, when it is done."""
     timeout_s, replay = seconds_of(timeout), replay_runner()
-    left = {one.as_future() if isinstance(one, HasFuture) else one: one for one in dict.fromkeys(wanted)}
+    left = {one._as_future() if isinstance(one, HasFuture) else one: one for one in dict.fromkeys(wanted)}
     del wanted
     if replay is not None:
         ended = replay.completed(list(left), timeout_s, needs_all=needs_all)

@@ -128,6 +128,8 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     code: bytes | Blob = b""
     initializer: bytes = b""  #: pickled (function, arguments) that each worker process calls before its first call
     attached: bool = False  #: whether the calls belong to a client process, which reads their results as they arrive
+    #: a random name, known only to that client, under which executors offer it the output of the calls; "": none
+    reader: str = ""
     program: Program = Program()
 
 

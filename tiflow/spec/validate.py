@@ -160,6 +160,8 @@ def _check_work(group: GroupSpec, at: str) -> None:
         raise InvalidField(f"{at}setup", 'must be MODULE:FUNCTION, for example "django:setup"', group.setup)
     if isinstance(work, Python):
         check_fields(work.program, f"{at}program.")
+        if work.reader:
+            check_id(f"{at}reader", work.reader)
     if isinstance(work, Command):
         if not work.argv or not work.argv[0]:
             raise InvalidField(

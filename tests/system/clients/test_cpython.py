@@ -103,7 +103,7 @@ def results() -> Iterator[dict[str, Future[unittest.TestResult]]]:
         patch.setattr(
             Executor,
             "_broken",
-            property(lambda pool: isinstance(pool._sender.refusal, BrokenExecutor)),
+            property(lambda pool: isinstance(pool._queue.refusal, BrokenExecutor)),
             raising=False,
         )
         yield {case.id(): threads.submit(case.run) for case in CASES if case._testMethodName not in SKIPPED}

@@ -105,7 +105,7 @@ def test_tables_follow_the_calls_and_their_threads_end(notebook: Notebook):
     notebook.wait_for(connection, f"{counts}\nabs: 1 of 1 ended")
     assert "&lt;script&gt;" in notebook.displays[futures]["text/html"]
     assert "<script>" not in notebook.displays[futures]["text/html"]
-    assert notebook.run("len(cluster._calls.context.unread.take_lines())") == "1", (
+    assert notebook.run("len(cluster._calls.unread.take_lines())") == "1", (
         "a table does not count as reading the error"
     )
     notebook.run("cluster.close()")

@@ -123,6 +123,7 @@ def read(ask: Ask) -> None:
     ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
+    assert ask(api.WatchCalls(((ask(api.GetJob("large")).uid, 0),)))[0].rows
     assert ask(api.WaitJobs(tuple(range(api.WAITED_JOBS_MAX))))
 
 

@@ -321,7 +321,9 @@ class Recorder:
         python = Python(
             "m:f", functions=(b"p",), main=b"m", python="3.11", cloudpickle="3", program=Program("p", ("/i",), "3.11")
         )
-        call = Python("", attached=True, functions=(b"f",), main=b"m", initializer=b"i", program=Program("p"))
+        call = Python(
+            "", attached=True, reader="r", functions=(b"f",), main=b"m", initializer=b"i", program=Program("p")
+        )
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
             GroupSpec(

@@ -13,9 +13,8 @@ from typing import Any, TypeVar
 
 from tiflow.base.paths import absolute
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.queue import Gate
-from tiflow.client.calls.runner import CLIENT_TTL_S, ClusterRunner, Sender
-from tiflow.client.calls.templates import Templates
+from tiflow.client.calls.queue import CLIENT_TTL_S, Gate, Queue
+from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.display import notebook
 from tiflow.client.submission import check_imported, usable_slots
 from tiflow.errors import InvalidArgument
@@ -59,7 +58,9 @@ class Executor(standard.Executor):
             raise InvalidArgument(
                 f"client_ttl_s = {client_ttl_s:g}: must be between 1 and {CLIENT_TTL_MS_MAX // 1_000}"
             )
-        templates = Templates(runner.context.blobs)
+        self._queue = runner.new_queue(client_ttl_s)
+        weakref.finalize(self, _close, self._queue).atexit = False
+        templates = self._queue.templates
         if isinstance(path, str | os.PathLike):
             path = [path]
         if path is not None:
@@ -68,25 +69,23 @@ class Executor(standard.Executor):
             if not callable(initializer):
                 raise TypeError("initializer must be a callable")
             templates.initializer = initializer, initargs
-        self._sender = Sender(templates, client_ttl_s)
         if self._limit is not None:
-            self._sender.limits = ((Gate(), self._limit),)
-        weakref.finalize(self, _close, self._sender).atexit = False
+            self._queue.limits = ((Gate(), self._limit),)
 
     @cached_property
     def _max_workers(self) -> int:
         """As in the executors of the standard library. Dask submits only this many calls at a time."""
         selectors = tuple(parse_selector(text, "selectors") for text in self._options.get("selectors", ()))
-        return self._limit or max(usable_slots(self._runner.context.masters, selectors), os.cpu_count() or 1)
+        return self._limit or max(usable_slots(self._runner.client._masters, selectors), os.cpu_count() or 1)
 
     @property
     def id(self) -> str:
         """The id of the job that has the latest calls, or "" before the first call. This waits for the leader."""
-        for queue in reversed(self._sender.queues.values()):
-            for job in reversed(queue.jobs):
-                job.created.wait()
-                return job.id
-        return ""
+        job = self._queue.newest
+        if job is None:
+            return ""
+        job.created.wait()
+        return job.id
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Run `fn(*args, **kwargs)` on the cluster, and return a future. The arguments are pickled at once.
@@ -139,10 +138,10 @@ class Executor(standard.Executor):
         options: Mapping[str, Any] = self._options
         if own := options_of(named):
             options = self._options | check_options(own, EXECUTOR)
-        futures = self._runner.send(self._sender, named, function, options, arguments, is_wanted=is_wanted)
-        if self._sender.templates.initializer is not None:
+        futures = self._runner.send(self._queue, named, function, options, arguments, is_wanted=is_wanted)
+        if self._queue.templates.initializer is not None:
             for future in futures:
-                standard.Future.add_done_callback(future, partial(_check_initializer, self._sender))
+                standard.Future.add_done_callback(future, partial(_check_initializer, self._queue))
         return futures
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -152,21 +151,17 @@ class Executor(standard.Executor):
             wait: Return after all calls have ended.
             cancel_futures: Cancel the calls that have not started.
         """
-        with self._runner.context.lock:
-            _close(self._sender)
-        for queue in self._sender.unfinished:
-            if cancel_futures:
-                queue.cancel(queue.open_futures())
+        _close(self._queue)
+        if cancel_futures:
+            self._queue.cancel(self._queue.open_futures())
         if wait:
-            for queue in self._sender.unfinished:
-                queue.join()
-            self._runner.fetch_left(self._sender.unfinished)
+            self._queue.join()
+            self._queue.fetch_left()
 
     def abort(self) -> None:
         """Shut down, and stop all calls, including running ones."""
         self.shutdown(wait=False)
-        for queue in self._sender.unfinished:
-            queue.abort()
+        self._queue.abort()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -178,28 +173,25 @@ class Executor(standard.Executor):
             self.shutdown()
 
     def _ipython_display_(self) -> None:
-        sender = self._sender  # the table must not keep the executor alive
-        notebook.show_calls("executor", sender.tally, sender.is_silent, lambda: sender.refusal is not None)
+        queue = self._queue  # the table must not keep the executor alive
+        notebook.show_calls("executor", queue.tally, queue.is_silent, lambda: queue.refusal is not None)
 
 
-def _close(sender: Sender) -> None:
-    sender.refusal = sender.refusal or RuntimeError("cannot schedule new futures after shutdown")
-    for queue in sender.unfinished:
-        queue.close()
+def _close(queue: Queue) -> None:
+    queue.close(RuntimeError("cannot schedule new futures after shutdown"))
 
 
-def _check_initializer(sender: Sender, future: standard.Future[Any]) -> None:
+def _check_initializer(queue: Queue, future: standard.Future[Any]) -> None:
     """An initializer that fails breaks its executor, as in the standard library."""
-    if future.cancelled() or isinstance(sender.refusal, InitializerFailed):
+    if future.cancelled() or isinstance(queue.refusal, InitializerFailed):
         return
     error = standard.Future.exception(future)
     if isinstance(error, InitializerFailed):
-        sender.refusal = error
-        _close(sender)
-        for queue in sender.unfinished:
-            for other in queue.open_futures():
-                if other.group is None:
-                    queue.finish(other, error)
+        queue.refusal = error
+        queue.close()
+        for other in queue.open_futures():
+            if other.group is None:
+                queue.finish(other, error)
 
 
 def _results(futures: list[CallFuture], end_s: float | None) -> Generator[Any, None, None]:

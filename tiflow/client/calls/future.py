@@ -5,16 +5,17 @@ import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, cast
 
 from tiflow.client.display import notebook
-from tiflow.client.fetch import WAIT_S_MAX, Kept
+from tiflow.client.outcomes import Outcome
 from tiflow.client.shipping.refs import InputFuture, Ref
-from tiflow.errors import Canceled, escape
+from tiflow.client.threads import WAIT_S_MAX
+from tiflow.errors import Canceled, TaskFailed, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of
 from tiflow.spec.failures import describe
@@ -53,15 +54,6 @@ class Unread:
         return lines
 
 
-class Owner(Protocol):
-    """What a future needs from its queue."""
-
-    unread: Unread
-
-    def cancel(self, futures: Sequence["CallFuture"], *, force: bool = False) -> None: ...
-    def prefetch(self, future: "CallFuture") -> None: ...
-
-
 class CallFuture(InputFuture):
     """The future of a call. For the standard class it is pending until it is done, so it can always be canceled."""
 
@@ -71,45 +63,48 @@ class CallFuture(InputFuture):
     is_claimed = False  #: whether a thread has taken over ending the future
     is_started = False
     is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
-    kept: Kept | None = None  #: location of a large result that is not wanted yet
+    kept: Outcome | None = None  #: has the location of a large result that is not wanted yet
     gates: tuple[Any, ...] = ()  #: the gates that count the call as running
     _unread: BaseException | None = None
 
-    def __init__(self, queue: Owner, function_name: str) -> None:
+    def __init__(self, queue: Any, lane: Any, function_name: str) -> None:
         super().__init__()
-        self.queue, self.function_name = queue, function_name
+        self.queue, self.lane, self.function_name = queue, lane, function_name
 
-    def resolve(self, outcome: bytes | Ref[Any] | BaseException | None) -> None:
-        """End the future with an encoded outcome, a result that stays in the cluster, an error, or None to cancel."""
+    def resolve(self, outcome: Outcome | Ref[Any] | BaseException | None) -> None:
+        """End the future with an outcome, a result that stays in the cluster, an error, or None to cancel."""
         if outcome is None:
             try:
                 Future.cancel(self)
             finally:
                 self.set_running_or_notify_cancel()  # wakes `concurrent.futures.wait`
             return
-        if isinstance(outcome, BaseException):
-            self._fail(outcome)
-            return
+        error: BaseException | None = outcome if isinstance(outcome, BaseException) else None
+        value: Any = outcome
         try:
-            value = outcome if isinstance(outcome, Ref) else self._decode(outcome)
-        except BaseException as error:  # noqa: BLE001  what the call has raised, or what its pickle raises
-            self._fail(error)
+            if isinstance(outcome, Ref):
+                self.outcome = outcome
+            elif isinstance(outcome, Outcome) and outcome.error:
+                error = outcome.load_exception()
+                if error is None:
+                    error = TaskFailed(outcome.error, self.job.id, outcome.group, outcome.index)
+            elif isinstance(outcome, Outcome):
+                value = self._decode(cast("bytes", outcome.data))
+        except BaseException as problem:  # noqa: BLE001  whatever its pickle raises
+            error = problem
+        if error is None:
+            self.set_result(value)
             return
-        if isinstance(outcome, Ref):
-            self.outcome = outcome
-        self.set_result(value)
+        if not (self.is_input or isinstance(error, CancelledError)):  # the dependent calls pass the error on
+            self._unread = error
+            self.queue.unread.add(error)
+        self.set_exception(error)
 
     def _decode(self, encoded: bytes) -> Any:
         """Return the value. Later calls get the encoded outcome, because the program may change the value."""
         value = calls.decode(encoded)
         self.outcome = None if type(value) in _IMMUTABLE else encoded
         return value
-
-    def _fail(self, error: BaseException) -> None:
-        if not (self.is_input or isinstance(error, CancelledError)):  # the dependent calls pass the error on
-            self._unread = error
-            self.queue.unread.add(error)
-        self.set_exception(error)
 
     def running(self) -> bool:
         return self.is_started and not self.done()
@@ -126,6 +121,8 @@ class CallFuture(InputFuture):
 
     def exception(self, timeout: Any = None) -> BaseException | None:
         timeout_s = seconds_of(timeout)
+        if timeout_s is None and not self.done():
+            self.queue.check_may_wait()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while not self.done() and time.monotonic() < until_s:  # in steps, so that Ctrl-C is noticed
             with suppress(TimeoutError, CancelledError):

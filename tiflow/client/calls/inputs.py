@@ -11,11 +11,11 @@ from msgspec import Struct
 
 from tiflow.client.calls.templates import Template
 from tiflow.client.shipping.refs import Packed, Packer
+from tiflow.client.threads import Threads
 from tiflow.errors import Canceled
 from tiflow.spec.model import Blob
 
 BATCH_MAX = 1_000
-IDLE_S = 5.0  #: time without a call after which the thread ends
 
 
 class Call(Struct, gc=False):
@@ -40,9 +40,9 @@ class Inputs:
 
     def __init__(self) -> None:
         self.packers: dict[str, Packer] = {}  #: by project
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
         self._due: deque[Call] = deque()
-        self._is_running = False
+        self._thread = Threads("tiflow-inputs", 1)
 
     def add(self, call: Call) -> None:
         left = call.waits_for()
@@ -54,7 +54,7 @@ class Inputs:
     def _take(self, box: list[Call], left: set[Future[Any]], done: Future[Any]) -> None:
         """A future keeps its callbacks, so the call is in a box that is emptied."""
         call = box.pop()
-        with self._changed:
+        with self._lock:
             is_first = done in left
             left.discard(done)
             if done.cancelled() or Future.exception(done) is not None:
@@ -63,23 +63,17 @@ class Inputs:
                 self._put(call)
 
     def _put(self, call: Call) -> None:
-        with self._changed:
+        with self._lock:
             self._due.append(call)
-            self._changed.notify()
-            if not self._is_running:
-                self._is_running = True
-                threading.Thread(target=self._run, name="tiflow-inputs", daemon=True).start()
+            is_first = len(self._due) == 1
+        if is_first:
+            self._thread.run(self._prepare_due)
 
-    def _run(self) -> None:
-        while self._prepare_next():
-            pass
-
-    def _prepare_next(self) -> bool:
-        with self._changed:
-            if not self._changed.wait_for(lambda: self._due, IDLE_S):
-                self._is_running = False
-                return False
+    def _prepare_due(self) -> None:
+        with self._lock:
             calls = [self._due.popleft() for _ in range(min(BATCH_MAX, len(self._due)))]
+            if self._due:
+                self._thread.run(self._prepare_due)
         for packer in list(self.packers.values()):  # the old upload is released when its calls are sent
             packer.upload = packer.upload.another()
         for step in (_encode, _upload):
@@ -88,7 +82,6 @@ class Inputs:
                     call.future.queue.finish(call.future, error)
         for call in calls:
             call.future.queue.take_prepared(call)
-        return True
 
 
 def _error_of(step: Any, call: Call) -> BaseException | None:

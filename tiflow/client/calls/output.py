@@ -1,24 +1,26 @@
-"""Prints the output of a job's calls in this process, while they run.
+"""Prints the output of calls in this process, while they run.
 
 A thread per executor reads the output. Each line starts with the name of the function and the number of the call in
 the job, which starts at 0.
 """
 
+import os
 import sys
 import threading
+import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
 
 from tiflow.client.display.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_executors import ExecutorChannels
-from tiflow.spec.model import POOL_GROUPS_MAX
+from tiflow.rpc.to_masters import Stop
 from tiflow.spec.packages import BUILDING
 
 EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
+GROUPS_MAX = 10_000  #: the same for groups; the newest ones are printed
 PREPARATIONS_MAX = 10  #: lines about what executors prepare
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
@@ -28,59 +30,77 @@ class ShownOutput:
     """Prints the output of the groups that were added to it."""
 
     def __init__(self, executors: ExecutorChannels) -> None:
-        self.job_uid = 0  #: set before the first group is added
+        self.reader = os.urandom(16).hex()  #: see `Python.reader`
         self.is_shown = False  #: whether a group was added
         self._executors = executors
+        self._job_uid = 0  #: of the job that was active last; executors check the right to read that job
         self._lock = threading.Lock()
-        self._readers: dict[str, _Reader] = {}  #: by address of the executor
+        self._readers: dict[str, tuple[threading.Thread, Stop]] = {}  #: by address of the executor
         self._groups: OrderedDict[str, tuple[str, int]] = OrderedDict()  #: function name, number of the first call
-        self._count = 0  #: number of calls so far
         self._closed = False
-        self._shown: set[str] = set()  #: see `show_preparations`
         self._partial: dict[tuple[str, int, str], bytes] = {}  #: (group, index, stream) → incomplete line
 
-    def add_group(self, group: str, function_name: str, count: int) -> None:
+    def add_group(self, group: str, function_name: str, first_number: int) -> None:
         with self._lock:
             self.is_shown = True
-            self._groups[group] = function_name, self._count
-            self._count += count
-            if len(self._groups) > POOL_GROUPS_MAX:
+            self._groups[group] = function_name, first_number
+            if len(self._groups) > GROUPS_MAX:
                 self._groups.popitem(last=False)
 
-    def read_from(self, addresses: Iterable[str]) -> None:
-        """Start to read the output from executors that run calls of the job."""
-        if not self.is_shown:
-            return
-        for address in addresses:
-            if address and address not in self._readers and len(self._readers) < EXECUTORS_MAX and not self._closed:
-                self._readers[address] = _Reader(self._executors, address, self.job_uid, self._show)
+    def read_from(self, addresses: Iterable[str], job_uid: int) -> None:
+        """Start to read the output from executors that run calls of a job."""
+        for address in filter(None, addresses):
+            self._job_uid = job_uid
+            if self.is_shown and address not in self._readers and len(self._readers) < EXECUTORS_MAX:
+                stop = Stop()
+                thread = threading.Thread(target=self._read, args=(address, stop), name="tiflow-output", daemon=True)
+                thread.start()
+                self._readers[address] = thread, stop
 
-    def show_preparations(self, lines: Iterable[str]) -> None:
-        """Print why calls do not start yet: the build of each executor, and the first of all other reasons."""
+    def show_preparations(self, lines: Iterable[str], shown: set[str]) -> None:
+        """Print why the calls of a job do not start yet: the build of each executor, and the first of all other
+        reasons. `shown` remembers what was printed for that job."""
         for line in lines:
             key = line.partition(BUILDING)[0] if BUILDING in line else ""
-            if key not in self._shown and len(self._shown) < PREPARATIONS_MAX:
-                self._shown.add(key)
+            if self.is_shown and key not in shown and len(shown) < PREPARATIONS_MAX:
+                shown.add(key)
                 with suppress(OSError, ValueError), hidden():
                     print(f"tiflow: {escape(line)}", file=sys.stderr, flush=True)
 
-    def close(self) -> None:
-        """Print no more output."""
+    def stop(self, *, read_rest: bool) -> None:
+        """Stop waiting for output. With `read_rest`, the existing output is printed, which takes a few seconds at
+        most."""
+        self._closed |= not read_rest
+        readers = list(self._readers.values())
+        for _, stop in readers:
+            stop.set()
+        if self._closed:
+            return
+        until_s = time.monotonic() + LAST_S_MAX
+        for thread, _ in readers:
+            thread.join(until_s - time.monotonic())
         with self._lock:
             self._closed = True
-        for reader in list(self._readers.values()):
-            reader.stop(read_rest=False)
-
-    def finish(self) -> None:
-        """Print the remaining output after all calls have ended. This takes a few seconds at most."""
-        for reader in self._readers.values():
-            reader.stop(read_rest=True)
-        for reader in self._readers.values():
-            reader.join()
-        with self._lock:
             for key, line in self._partial.items():
                 self._print(key, line)
-            self._partial.clear()
+
+    def _read(self, address: str, stop: Stop) -> None:
+        request, pause_s = pb.OutputRequest(reader=self.reader, follow=True), RETRY_S_MIN
+        while not stop.is_set():
+            self._show_all(address, request, None, stop)
+            stop.wait(pause_s)
+            pause_s = min(RETRY_S_MAX, 2 * pause_s)
+        if not self._closed:
+            request.follow = False
+            self._show_all(address, request, LAST_S_MAX, Stop())
+
+    def _show_all(self, address: str, request: pb.OutputRequest, timeout_s: float | None, stop: Stop) -> None:
+        request.job_uid = self._job_uid
+        # the executor is gone, or `stop` has canceled the call; ValueError: the client was closed
+        with suppress(TiflowError, ValueError):
+            for piece in self._executors.output(address, request, timeout_s, stop.attach):
+                request.position = piece.position
+                self._show(piece)
 
     def _show(self, piece: pb.OutputPiece) -> None:
         key = (piece.group, piece.index, piece.stream)
@@ -105,55 +125,3 @@ class ShownOutput:
             if hasattr(file, "isatty") and file.isatty():  # programs replace these streams with other objects
                 text = escape(text.removesuffix("\r"), keep="\t")
             print(f"{name}[{first + index}] {text}", file=file, flush=True)
-
-
-class _Reader:
-    """Reads the output of the job's calls on an executor."""
-
-    def __init__(
-        self, executors: ExecutorChannels, address: str, job_uid: int, show: Callable[[pb.OutputPiece], None]
-    ) -> None:
-        self._executors = executors
-        self._address = address
-        self._request = pb.OutputRequest(job_uid=job_uid, follow=True)
-        self._show = show
-        self._lock = threading.Lock()
-        self._finishing = threading.Event()
-        self._call: Any = None
-        self._read_rest = False
-        self._thread = threading.Thread(target=self._read, name=f"tiflow-output-{address}", daemon=True)
-        self._thread.start()
-
-    def stop(self, *, read_rest: bool) -> None:
-        """Stop waiting for new output. With `read_rest`, the existing output is still read."""
-        with self._lock:
-            self._read_rest = read_rest
-            self._finishing.set()
-            if self._call is not None:
-                self._call.cancel()
-
-    def join(self) -> None:
-        self._thread.join(LAST_S_MAX)
-
-    def _read(self) -> None:
-        pause_s = RETRY_S_MIN
-        while not self._finishing.is_set():
-            self._show_all(None, self._set_call)
-            self._finishing.wait(pause_s)
-            pause_s = min(RETRY_S_MAX, 2 * pause_s)
-        if self._read_rest:
-            self._request.follow = False
-            self._show_all(LAST_S_MAX, lambda call: None)
-
-    def _set_call(self, call: Any) -> None:
-        with self._lock:
-            self._call = call
-            if self._finishing.is_set():
-                call.cancel()
-
-    def _show_all(self, timeout_s: float | None, on_call: Callable[[Any], None]) -> None:
-        # the executor is gone, or `stop` has canceled the call; ValueError: the client was closed
-        with suppress(TiflowError, ValueError):
-            for piece in self._executors.output(self._address, self._request, timeout_s, on_call):
-                self._request.position = piece.position
-                self._show(piece)

@@ -1,24 +1,34 @@
-"""The calls with the same job options, from their submission until their futures are done."""
+"""The calls of one source, from their submission until their futures are done."""
 
 import logging
 import threading
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from tiflow.client.calls.future import CallFuture
+from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call
-from tiflow.client.calls.job import ABORT_S_MAX, CallsJob, Context
-from tiflow.client.fetch import WAIT_S_MAX
-from tiflow.python import pickler
-from tiflow.spec.model import JobSpec
+from tiflow.client.calls.job import CallsJob, Lane
+from tiflow.client.calls.link import Link
+from tiflow.client.calls.templates import Templates
+from tiflow.client.connection import Connection
+from tiflow.client.display.tally import Tally
+from tiflow.client.threads import WAIT_S_MAX
+from tiflow.spec.job_file import job_spec
+from tiflow.spec.validate import check_job
 
+CLIENT_TTL_S = 30.0
+LANES_MAX = 100  #: sets of job options whose jobs stay open while they have no calls
+LABEL_CHARS_MAX = 60
 MAIN_S = 0.1  #: time for which calls that are held back share the definitions of the script
+ABORT_S_MAX = 2.0  #: time limit for canceling the jobs
 
 
 @dataclass
@@ -42,49 +52,65 @@ class Gate:
 
 
 class Queue:
-    """Passes calls to a job, and starts the next job when that one is full or has failed. Thread-safe."""
+    """The calls of `submit` and `map` through a connection, or the calls of an executor. Thread-safe.
 
-    def __init__(self, context: Context, spec: JobSpec, name: str) -> None:
-        self.unread = context.unread
-        self.name = name  #: of the first function, with which generated job ids begin
-        self.main = b""  #: the definitions of `__main__`
-        self.is_closed = False  #: whether no more calls are added
+    It passes each call to the job of its lane, and starts the next job when that one is full or has failed.
+    """
+
+    def __init__(self, client: Connection, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
+        self.templates = Templates(client._blobs)
+        self.unread = unread
+        self.limits: tuple[tuple[Gate, int], ...] = ()  #: applies to all its calls
+        self.refusal: Exception | None = None  #: what further calls raise
+        self.tally = Tally()  #: empty outside of notebooks, because counting takes time
+        self.is_closed = False  #: whether the jobs end when the calls have ended
         self.open: dict[CallFuture, None] = {}  #: a future is removed after its callbacks have run
-        self.jobs: list[CallsJob] = []  #: oldest first; only the newest one accepts calls
-        self._context, self._spec, self._lock = context, spec, context.lock
-        self._emptied = threading.Condition(self._lock)
-        self._job_count = 0
-        self._in_order = 0  #: number of calls in `Inputs` that later calls must stay behind
-        self._main_until_s = 0.0
+        self.left: WeakSet[CallFuture] = WeakSet()  #: futures whose results were left in the cluster
+        self.newest: CallsJob | None = None  #: the job of the latest call
+        self._client, self._lock, self._ttl_s = client, lock, client_ttl_s
+        self._emptied = threading.Condition(lock)
+        self._lanes: dict[str, Lane] = {}  #: by job options; least recently used first
+        self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
+        self._link: Link | None = None
 
-    def update_main(self) -> None:
-        """Pickle the definitions of the script, unless the next calls will share a group with earlier ones."""
-        if not (self.jobs and self.jobs[-1].pending) and time.monotonic() >= self._main_until_s:
-            self.main = pickler.dump_main()
+    def lane_for(self, name: str, options: dict[str, Any]) -> Lane:
+        """Return the lane for job options. The caller holds the lock. Raises InvalidArgument."""
+        key = repr(sorted(options.items()))
+        lane = self._lanes.pop(key, None)
+        if lane is None:
+            labels = {"function": name[:LABEL_CHARS_MAX], **options.get("labels", {})}
+            spec = job_spec((), options | {"labels": labels}, open=True, client_ttl_ms=round(self._ttl_s * 1_000))
+            check_job(replace(spec, id=spec.id or "generated"))
+            lane = Lane(spec, name)
+        self._lanes[key] = lane
+        if len(self._lanes) > LANES_MAX:
+            self._lanes.pop(next(iter(self._lanes))).is_retired = True
+            self._wake()
+        return lane
 
-    def add(self, calls: Sequence[Call]) -> list[Call]:
+    def add(self, lane: Lane, calls: Sequence[Call]) -> list[Call]:
         """Take over calls, and return those that must pass through `Inputs`. The caller holds the lock."""
         staged = []
         for call in calls:
             self.open[call.future] = None
             upload = call.template.upload
-            if call.packed or self._in_order or (upload is not None and not upload.is_flushed):
+            if call.packed or lane.in_order or (upload is not None and not upload.is_flushed):
                 call.is_in_order = not call.waits_for()
-                self._in_order += call.is_in_order
+                lane.in_order += call.is_in_order
                 staged.append(call)
             else:
                 self.advance(call)
-        if calls and calls[-1].future.job is None and time.monotonic() >= self._main_until_s:
-            self._main_until_s = time.monotonic() + MAIN_S
+        if calls and calls[-1].future.job is None and time.monotonic() >= lane.main_until_s:
+            lane.main_until_s = time.monotonic() + MAIN_S
         return staged
 
     def take_prepared(self, call: Call) -> None:
         with self._lock:
-            self._in_order -= call.is_in_order
+            call.future.lane.in_order -= call.is_in_order
             self.advance(call)
 
     def advance(self, call: Call) -> None:
-        """Pass a call through its remaining gates to the job. The caller holds the lock."""
+        """Pass a call through its remaining gates to its job. The caller holds the lock."""
         if call.future.is_claimed:
             return
         for gate, limit in call.limits[len(call.future.gates) :]:
@@ -92,14 +118,22 @@ class Queue:
                 gate.waiting.append((limit, call))
                 return
             gate.enter(call)
-        if not (self.jobs and self.jobs[-1].accepts_calls):
-            self._job_count += 1
-            spec = self._spec
-            if spec.id and self._job_count > 1:
-                spec = replace(spec, id=f"{spec.id}-{self._job_count}")
-            self.jobs = [job for job in self.jobs if job.is_active()]
-            self.jobs.append(CallsJob(self._context, self, spec))
-        self.jobs[-1].add(call)
+        lane = call.future.lane
+        if lane.job is None or not lane.job.accepts_calls:
+            lane.job = self._new_job(lane)
+        lane.job.add(call)
+        self.newest = lane.job
+
+    def _new_job(self, lane: Lane) -> CallsJob:
+        id = lane.spec.id
+        self._id_counts[id] += 1
+        if id and self._id_counts[id] > 1:
+            id = f"{id}-{self._id_counts[id]}"
+        if self._link is None or self._link.stopped.is_set():
+            self._link = Link(self._client, self, self._lock, self._ttl_s)
+        job = CallsJob(self._link, lane, id)
+        self._link.add(job)
+        return job
 
     def release(self, future: CallFuture) -> None:
         """Let other calls run in place of one that has ended. The caller holds the lock."""
@@ -115,9 +149,13 @@ class Queue:
     def fail(self, job: CallsJob, error: BaseException) -> None:
         """End the calls of a job that cannot continue. Calls that wait for their turn in that job end, too."""
         with self._lock:
-            holders = (job, None) if job is self.jobs[-1] else (job,)
-            claimed = self._claim([future for future in self.open if future.job in holders])
+            claimed = []
+            if job.accepts_calls:
+                held = [future for future in self.open if future.job is None and future.lane is job.lane]
+                claimed = self._claim(held)
+            claimed += self._claim(job.futures())
             job.accepts_calls = False
+            job.pending.clear()
         for future in claimed:
             self._resolve(future, error)
 
@@ -143,8 +181,8 @@ class Queue:
                 self.open.pop(future, None)
                 if not self.open:
                     self._emptied.notify_all()
-                    if self.is_closed:
-                        self._wake_jobs()
+                if self.is_drained():
+                    self._wake()
 
     def cancel(self, futures: Sequence[CallFuture], *, force: bool = False) -> None:
         """Cancel those of the calls that have not started, or with `force` all of them."""
@@ -171,30 +209,50 @@ class Queue:
         with self._lock:
             return list(self.open)
 
-    def close(self) -> None:
-        """End the jobs once all calls have ended."""
+    def check_may_wait(self) -> None:
+        """Raise RuntimeError if this thread would wait for itself."""
+        if self._link is not None and self._link.reader is threading.current_thread():
+            raise RuntimeError(
+                "the callback of a future cannot wait for another call, because its thread receives all results; "
+                "use add_done_callback for that call, too"
+            )
+
+    def is_silent(self) -> bool:
+        return self._link is not None and self._link.is_silent()
+
+    def is_drained(self) -> bool:
+        return self.is_closed and not self.open
+
+    def has_ended(self) -> bool:
+        return self.is_drained() and (self._link is None or self._link.ended.is_set())
+
+    def _wake(self) -> None:
+        if self._link is not None:
+            self._link.wake_all()
+
+    def close(self, refusal: Exception | None = None) -> None:
+        """End the jobs once all calls have ended. Further calls raise the first `refusal`, if there is one."""
         with self._lock:
+            self.refusal = self.refusal or refusal
             self.is_closed = True
-            self._wake_jobs()
+            self._wake()
             for future in self.open_futures():
                 self.prefetch(future)
-
-    def _wake_jobs(self) -> None:
-        for job in self.jobs:
-            job.wake()
 
     def abort(self) -> None:
         """Cancel all calls, including running ones, without waiting for their end."""
         with self._lock:
-            claimed = self._claim(list(self.open))
-            busy = [job for job in self.jobs if job.has_calls()]
+            claimed, link = self._claim(list(self.open)), self._link
+            jobs = list(link.jobs) if link else []
+            for job in jobs:  # an idle job ends as usual, as succeeded or failed
+                job.is_aborted |= job.has_calls()
+                job.accepts_calls = False
             self.close()
-        for job in busy:
-            job.abort()
         for future in claimed:
             self._resolve(future, None)
-        for job in self.jobs:  # an idle job ends by itself, as succeeded or failed
-            job.join(ABORT_S_MAX)
+        if link is not None:
+            link.ended.wait(ABORT_S_MAX)
+            link.stop()
 
     def join(self) -> None:
         """Wait until the calls and the jobs of a closed queue have ended. Ctrl-C cancels them."""
@@ -202,20 +260,25 @@ class Queue:
             with self._lock:
                 while self.open:
                     self._emptied.wait(WAIT_S_MAX)
-            for job in self.jobs:
-                job.join()
+            while self._link is not None and not self._link.ended.wait(WAIT_S_MAX):
+                pass
         except KeyboardInterrupt:
             self.abort()
             raise
 
-    def has_ended(self) -> bool:
-        return self.is_closed and not self.open and not any(job.is_active() for job in self.jobs)
+    def fetch_left(self) -> None:
+        """Fetch the results that were left in the cluster and still have a future."""
+        with self._lock:
+            left = list(self.left)
+        for future in left:
+            with suppress(Exception):  # `result` tries again, and raises the error
+                future.fetch_deferred()
 
     def detach(self, error: BaseException) -> None:
         """Disable the queue in a forked child, which has none of its threads. The calls continue in the parent."""
         self._lock = threading.RLock()  # another thread may have held it during the fork
         self._emptied = threading.Condition(self._lock)
-        futures, self.open, self.jobs, self.is_closed = self.open, {}, [], True
+        futures, self.open, self._link, self.is_closed = self.open, {}, None, True
         for future in futures:
             if not future.done():
                 Future.__init__(future)  # drops the callbacks of the parent, and a lock that may be held

@@ -15,9 +15,8 @@ from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship
 from tiflow.client.shipping.uploads import DeferredUpload, Upload
-from tiflow.client.submission import current_directory
 from tiflow.python import calls, versions
-from tiflow.python.specs import group_spec
+from tiflow.python.specs import current_directory, group_spec
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import GroupSpec, Python
 from tiflow.spec.options import with_call_options
@@ -25,7 +24,7 @@ from tiflow.spec.validate import check_group
 
 T = TypeVar("T")
 
-CACHED_MAX = 64
+CACHED_MAX = 256
 _SHIPPED = ("working_dir", "inputs", "packages")  #: options that send files
 
 

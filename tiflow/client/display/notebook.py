@@ -72,7 +72,7 @@ def show_futures(futures: Iterable[Future[Any]]) -> "_Display":
     queues = {one.queue for one in futures if hasattr(one, "queue")}
 
     def is_silent() -> bool:
-        return any(job.is_silent() for queue in queues for job in queue.jobs)
+        return any(queue.is_silent() for queue in queues)
 
     return show_calls("", Tally(futures), is_silent, lambda: True)
 

@@ -183,7 +183,7 @@ class _Bridge(Future[Any]):
 
 def _bridged(source: Any) -> Any:
     if isinstance(source, future.HasFuture):
-        return source.as_future()
+        return source._as_future()
     return _Bridge(source) if asyncio.isfuture(source) else source
 
 

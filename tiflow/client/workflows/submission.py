@@ -17,7 +17,7 @@ from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, pickler, running, versions, workflows
 from tiflow.python.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.specs import group_spec
+from tiflow.python.specs import current_directory, group_spec
 from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
@@ -68,7 +68,7 @@ def spec_of(
     attachments += stored
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     work = replace(work, durable=True, code=whole)
-    group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
+    group = group_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
     if has_files:  # now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 

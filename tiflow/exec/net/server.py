@@ -194,7 +194,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await asyncio.sleep(FOLLOW_S)
 
     async def Output(self, request: pb.OutputRequest, context: _Context) -> AsyncIterator[pb.OutputPiece]:
-        async for piece in self._recent.read(request.job_uid, request.position, follow=request.follow):
+        async for piece in self._recent.read(request.reader, request.position, follow=request.follow):
             yield pb.OutputPiece(
                 group=piece.group, index=piece.index, stream=piece.stream, data=piece.data, position=piece.end
             )

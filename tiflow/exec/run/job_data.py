@@ -50,7 +50,6 @@ class JobData:
     def _forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
         context = self._context
         self._workers.end_jobs(job_uids)
-        context.recent_output.forget(job_uids)
         context.tasks.spawn(context.ended_attempts.forget(cluster_id, job_uids))
 
     def _remove_files(self, job_uids: Sequence[int], groups: Sequence[str]) -> None:

@@ -327,8 +327,9 @@ class WorkerProcess:
         if stream == "stderr":
             self._last_line.write(data)
         self._log_of(self.run, self._logged_index, stream).write(data)
-        if self.run.assignment.spec.is_attached:  # a client may show it
-            self._recent.add(self.run.assignment.job_uid, self.run.assignment.group, self._logged_index, stream, data)
+        work = self.run.assignment.spec.work
+        if isinstance(work, Python) and work.reader:
+            self._recent.add(work.reader, self.run.assignment.group, self._logged_index, stream, data)
 
     def _log_of(self, run: Run, index: int, stream: str) -> logs.BoundedLog:
         if (index, stream) not in self._logs:

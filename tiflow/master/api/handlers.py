@@ -97,6 +97,7 @@ class Services:
             api.AddGroups: self.pools.add_groups,
             api.CloseGroups: self.pools.close_groups,
             api.CancelTasks: self.pools.cancel_tasks,
+            api.WatchCalls: self.pools.watch_calls,
             api.RenewClient: self.pools.renew_client,
             api.ContinueJob: self.members.continue_job,
             api.UpdateJob: self.members.update_job,

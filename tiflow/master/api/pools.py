@@ -1,10 +1,12 @@
 """The handlers for pools: open jobs, to which a client adds groups of tasks for as long as it renews its lease."""
 
 import asyncio
+from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
 from tiflow.errors import NotFound
+from tiflow.master.api.watch import CallsWatch
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.sessions.session import preparations
@@ -19,6 +21,7 @@ from tiflow.sched.state.model import Group, Job, job_state
 from tiflow.security.principal import Caller
 from tiflow.spec.model import DEFAULT_RETRY
 from tiflow.views.records import (
+    JobUpdate,
     PoolInfo,
 )
 
@@ -78,6 +81,10 @@ class PoolService:
             leader.dispatcher.revoke_tasks(request.uid, request.group)
         # from the state, so that a repeated request gets the same reply
         return revoked_ranges(self._context.state, (request.uid, request.group), request.start, request.stop)
+
+    async def watch_calls(self, request: api.WatchCalls, caller: Caller) -> AsyncIterator[JobUpdate]:
+        async for update in CallsWatch(self._context, request, caller).updates():
+            yield update
 
     async def renew_client(self, request: api.RenewClient, caller: Caller) -> PoolInfo:
         return await self._renewed(self._context.leader, request.uid)

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
@@ -14,11 +15,12 @@ from tiflow.master.views.jobs import (
     new_executors,
     newly_placed,
 )
-from tiflow.rpc.api import WatchJob
+from tiflow.rpc.api import WatchCalls, WatchJob
 from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, job_state
-from tiflow.views.records import JobInfo, JobUpdate
+from tiflow.security.principal import Caller
+from tiflow.views.records import Ended, JobInfo, JobUpdate
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in seconds
 ROWS_INTERVAL_S = 0.002  #: minimum time between the result rows of a busy pool, in seconds
@@ -42,7 +44,6 @@ class Watch:
         self._sent_s = float("-inf")
         self._archived: tuple[State, Job] | None = None
         self._cursors: dict[str, int] = {}  #: as sent, by group
-        self._executors: set[str] = set()  #: uids of those whose address was sent
 
     async def updates(self) -> AsyncIterator[JobUpdate]:
         """Yield the job now and whenever it changes, with its result rows, until it has ended and all rows were sent.
@@ -57,10 +58,8 @@ class Watch:
             state, job = await self._find()
             update = self._update(state, job)
             finished = job.ended_at_ms and self._row >= job.result_rows
-            has_news = update.rows or update.placed or not self._request.rows_only
-            if finished or has_news or loop.time() - self._sent_s >= KEEPALIVE_S:
-                self._sent_s = loop.time()
-                yield update
+            self._sent_s = loop.time()
+            yield update
             if finished:
                 return
             if self._row >= job.result_rows:
@@ -91,28 +90,15 @@ class Watch:
     def _update(self, state: State, job: Job) -> JobUpdate:
         if job.expired and self._row < job.result_rows:
             raise has_expired(job.id, "its results cannot be read")
-        found = first_that_fit(results(state, job.uid, self._row, ROWS_PER_UPDATE))
-        self._row = found[-1][0] + 1 if found else max(self._row, job.result_rows)
-        rows = tuple([ended_info(self._context.state, *one) for one in found])
-        if not self._request.rows_only:
-            info = job_info(state, job)
-            self._revision = info.revision
-            return JobUpdate(info, rows)
-        groups, self._revision = state.groups_of(job), state.revision
-        placed = newly_placed(groups, self._cursors)
-        addresses = new_executors(state, job.uid, self._executors) if placed else ()
-        info = JobInfo(job.id, job.uid, job_state(job, groups), error=job.failure)
-        return JobUpdate(info, rows, placed, addresses)
+        rows, self._row = _rows_from(self._context, state, job, self._row)
+        info = job_info(state, job)
+        self._revision = info.revision
+        return JobUpdate(info, rows, newly_placed(state.groups_of(job), self._cursors))
 
     async def _wait(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait until the next update is due."""
         context = self._context
-        if self._request.rows_only:
-            if self._uid in context.state.of_job:
-                await asyncio.sleep(ROWS_INTERVAL_S)
-            await context.leader.watchers.until(self._uid, self._has_results, PLACED_INTERVAL_S)
-        else:
-            await context.leader.watchers.until(self._uid, self._is_urgent, UPDATE_INTERVAL_S)
+        await context.leader.watchers.until(self._uid, self._is_urgent, UPDATE_INTERVAL_S)
         keepalive_in_s = self._sent_s + KEEPALIVE_S + TIMER_STEP_S - loop.time()
         await context.leader.watchers.until(self._uid, self._has_changed, keepalive_in_s)
 
@@ -127,7 +113,92 @@ class Watch:
     def _has_changed(self) -> bool:
         state = self._context.state
         job = state.job_of(self._uid)
-        if job is None:
-            return True
-        # a pool may have a thousand groups, which are too many to check after each entry
-        return (state.revision if self._request.rows_only else state.job_revision(job)) != self._revision
+        return job is None or state.job_revision(job) != self._revision
+
+
+@dataclass
+class _Sent:
+    """What a client has received of one job."""
+
+    row: int  #: next row to send
+    is_audited: bool = False
+    cursors: dict[str, int] = field(default_factory=dict)  #: by group
+    executors: set[str] = field(default_factory=set)  #: uids of those whose address was sent
+
+
+class CallsWatch:
+    """Answers one `WatchCalls` request."""
+
+    def __init__(self, context: Context, request: WatchCalls, caller: Caller) -> None:
+        self._context, self._waiter, self._caller = context, request.waiter, caller
+        self._jobs = {uid: _Sent(row) for uid, row in request.jobs}  #: until their last update
+
+    async def updates(self) -> AsyncIterator[JobUpdate]:
+        """Raises NotLeader if leadership is lost, and ResourceExhausted if too many tasks wait."""
+        context, loop = self._context, asyncio.get_running_loop()
+        await context.read()
+        keepalive_s = 0.0
+        while self._jobs:
+            revision, is_busy = context.state.revision, False
+            is_complete = loop.time() >= keepalive_s
+            due = [uid for uid in self._jobs if is_complete or uid in context.state.of_job or self._has_rows(uid)]
+            for uid in due:
+                update = await self._update(uid)
+                if update.rows or update.placed or update.job.state:
+                    is_busy |= uid in context.state.of_job
+                    yield update
+                if len(due) > 1:
+                    await next_turn()
+            if is_complete:
+                keepalive_s = loop.time() + KEEPALIVE_S
+                yield JobUpdate(JobInfo())
+            await self._wait(revision, keepalive_s, is_busy=is_busy)
+
+    async def _update(self, uid: int) -> JobUpdate:
+        context, principal, sent = self._context, self._caller.principal, self._jobs[uid]
+        state = context.state
+        if state.job_of(uid) is None:
+            state = await context.archived("", uid) or context.state
+        job = state.job_of(uid)
+        if job is None or not principal.sees(job.spec.project):
+            del self._jobs[uid]
+            return JobUpdate(JobInfo(uid=uid, state="deleted"))
+        if not sent.is_audited:
+            sent.is_audited = True
+            context.audit.record(
+                principal, self._caller.peer, "WatchCalls", "OK", job.id, job.spec.project, repeats=True
+            )
+        context.record_wait(self._waiter, uid)
+        rows, sent.row = _rows_from(context, state, job, sent.row)
+        groups, info = state.groups_of(job), JobInfo(uid=uid)
+        placed = newly_placed(groups, sent.cursors)
+        addresses = new_executors(state, uid, sent.executors) if placed else ()
+        if job.ended_at_ms and sent.row >= job.result_rows:
+            del self._jobs[uid]
+            info = JobInfo(uid=uid, state=job_state(job, groups), error=job.failure)
+        return JobUpdate(info, rows, placed, addresses)
+
+    async def _wait(self, revision: int, keepalive_s: float, *, is_busy: bool) -> None:
+        """Wait until the next updates are due."""
+        context, uids = self._context, tuple(self._jobs)
+        if not uids or any(map(self._has_rows, uids)):
+            await next_turn()
+            return
+        if is_busy:
+            await asyncio.sleep(ROWS_INTERVAL_S)
+        await context.leader.watchers.until_any(uids, self._has_rows, PLACED_INTERVAL_S)
+        # a job may have a thousand groups, which are too many to check after each entry
+        timeout_s = keepalive_s + TIMER_STEP_S - asyncio.get_running_loop().time()
+        await context.leader.watchers.until_any(uids, lambda _: context.state.revision != revision, timeout_s)
+
+    def _has_rows(self, uid: int) -> bool:
+        job = self._context.state.job_of(uid)
+        return job is None or bool(job.result_rows > self._jobs[uid].row or job.ended_at_ms)
+
+
+def _rows_from(context: Context, state: State, job: Job, row: int) -> tuple[tuple[Ended, ...], int]:
+    """Return the rows for one update, and the number of the row after them."""
+    found = first_that_fit(results(state, job.uid, row, ROWS_PER_UPDATE))
+    if not found:
+        return (), max(row, job.result_rows)
+    return tuple([ended_info(context.state, *one) for one in found]), found[-1][0] + 1

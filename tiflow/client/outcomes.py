@@ -1,0 +1,85 @@
+"""The one reader of the outcomes of tasks, on which futures and `Job.results` are built.
+
+The end of each task is a row in the log. It contains a small result, or the location of a large one, which is kept by
+the executor that ran the task. If that executor is gone, the task runs again, and a later row has its outcome.
+"""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.client.fetch import Fetcher, Kept
+from tiflow.errors import RemoteError
+from tiflow.spec.model import KeptResult, decode_exception, decode_results
+from tiflow.views.records import JobUpdate
+
+FETCH_THREADS = 8
+
+
+class Outcome(Struct, frozen=True, gc=False):
+    """How a task has ended."""
+
+    group: str
+    index: int
+    attempt: int
+    error: str  #: why the task has failed; "" if it has succeeded
+    #: the encoded value or exception, or its location; b"" if it is unknown; None if the task has failed without an
+    #: exception, or if its value is lost
+    data: bytes | Kept | None
+
+    def load_exception(self) -> BaseException | None:
+        """Return what the task has raised, if anything. Without valid data, only its description is known."""
+        if not (self.error and isinstance(self.data, bytes)):
+            return None
+        if self.data:
+            from tiflow.python.raised import Raised  # readers of JSON never need it
+
+            with suppress(ValueError):
+                return Raised.decode(self.data).load()
+        return RemoteError(self.error)
+
+
+class OutcomeReader:
+    """Turns the rows of one job into outcomes. Without `pickles`, exceptions are only described."""
+
+    def __init__(self, fetcher: Fetcher, *, pickles: bool = True) -> None:
+        self.next_row = 0
+        self.stop = threading.Event()  #: set to give up all fetches
+        self._fetcher, self._pickles = fetcher, pickles
+
+    def read(self, update: JobUpdate) -> Iterator[Outcome]:
+        """Yield the outcomes in the rows that are new. A task that has run again has several outcomes."""
+        self._fetcher.job_has_ended = update.job.ended
+        for row in update.rows:
+            if row.row < self.next_row:
+                continue
+            self.next_row = row.row + 1
+            count, error = row.stop - row.start, ""
+            if row.outcome != "succeeded":
+                error = row.error or row.outcome
+            if row.exception:
+                values: list[Any] = [decode_exception(row.exception) if self._pickles else b""] * count
+            elif error:
+                values = [None] * count
+            else:
+                values = decode_results(row.results) if row.results else [b""] * count
+            for index, data in enumerate(values, start=row.start):
+                if isinstance(data, KeptResult):
+                    data = Kept(row, index, data)
+                yield Outcome(row.group, index, row.attempt, error, data)
+
+    def fetch(self, outcome: Outcome, others_from: Callable[[Kept], int] | None = None) -> Outcome | None:
+        """Return an outcome with its large result; None if that is lost, and the task runs again. See `Fetcher`."""
+        assert isinstance(outcome.data, Kept)
+        fetched = self._fetcher(outcome.data, self.stop, others_from)
+        if fetched is None:
+            return None
+        if not isinstance(fetched, str):
+            return replace(outcome, data=fetched)
+        if outcome.error:  # only the description of the exception is left
+            return replace(outcome, data=b"")
+        return replace(outcome, error=fetched, data=None)

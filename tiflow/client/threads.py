@@ -1,0 +1,60 @@
+"""A pool of threads that also works while the program ends."""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from typing import Any
+
+#: time after which a waiting thread wakes up and waits again. Python handles Ctrl-C in the main thread, but does not
+#: always wake it up for that
+WAIT_S_MAX = 0.5
+
+
+class Threads:
+    """Runs functions in order, in daemon threads that exist only while there is work. Thread-safe.
+
+    A `ThreadPoolExecutor` refuses work in exit functions, where a program waits for its calls.
+    """
+
+    def __init__(self, name: str, count_max: int) -> None:
+        self._name, self._free = name, count_max
+        self._lock = threading.RLock()  # the garbage collector closes executors, which fetches their results
+        self._due: deque[Callable[[], object]] = deque()
+
+    def run(self, work: Callable[[], object]) -> None:
+        """Queue a function, which must not raise an exception."""
+        with self._lock:
+            self._due.append(work)
+            if not self._free:
+                return
+            self._free -= 1
+        threading.Thread(target=self._run_all, name=self._name, daemon=True).start()
+
+    def _run_all(self) -> None:
+        while True:
+            with self._lock:
+                if not self._due:
+                    self._free += 1
+                    return
+                work = self._due.popleft()
+            work()
+
+
+def resolve(futures: Iterable[Future[Any]], read: Callable[[], Any]) -> None:
+    """Give the value or the exception of `read` to the futures that are not canceled."""
+    try:
+        value = read()
+    except BaseException as error:  # noqa: BLE001  a task may raise anything
+        fail(futures, error)
+        return
+    for future in futures:
+        with suppress(InvalidStateError):
+            future.set_result(value)
+
+
+def fail(futures: Iterable[Future[Any]], error: BaseException) -> None:
+    for future in futures:
+        with suppress(InvalidStateError):  # it was canceled
+            future.set_exception(error)
