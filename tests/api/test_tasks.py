@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from pathlib import Path
 
@@ -99,6 +99,7 @@ def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.
     job = add.start(4)
 
     assert tiflow.gather([tiflow.task(sum).submit(rows), job, add.submit(job, 1)], "1m") == [6, 4, 5]
+    assert tiflow.workflow(lambda numbers: sum(numbers)).start(rows).result(LONG_S) == 6
 
 
 @pytest.mark.tier(2)
@@ -113,13 +114,56 @@ def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client, monkeypatc
     assert [sum(group.failed for group in job.groups) for job in jobs] == [2, 2, 0]
 
 
+@pytest.mark.tier(2)
+def test_the_threads_do_not_depend_on_the_functions_and_options(connected: tiflow.Client, capsys):
+    before = set(threading.enumerate())
+    futures = [tiflow.task(print, priority=number).submit(f"line {number}") for number in range(30)]
+
+    assert tiflow.gather(futures, LONG_S) == [None] * 30
+    assert len(set(threading.enumerate()) - before) < 12
+    connected.close()
+    assert sorted(capsys.readouterr().out.splitlines()) == sorted(f"print[0] line {number}" for number in range(30))
+
+
+def test_a_callback_that_would_wait_for_its_own_thread_is_refused(connected: tiflow.Client):
+    gate, seen = Future[int](), Future[BaseException]()
+    first, never = add.submit(gate), add.submit(seen)
+
+    def wait(_: object) -> None:
+        with pytest.raises(RuntimeError, match="cannot wait for another call") as caught:
+            never.result()
+        seen.set_exception(caught.value)
+
+    first.add_done_callback(wait)
+    gate.set_result(1)
+    assert isinstance(never.exception(LONG_S), RuntimeError)
+
+
+def test_a_method_is_submitted_through_its_class():
+    class Account:
+        @tiflow.task
+        def pay(self, amount: int = 0) -> tuple[object, int]:
+            return self, amount
+
+    account = Account()
+
+    assert (account.pay(1), account.pay) == ((account, 1), account.pay)
+    assert list(inspect.signature(account.pay).parameters) == ["amount"]
+    with pytest.raises(AttributeError, match=r"Account\.pay\.submit\(the_object"):
+        account.pay.submit(1)
+
+
 def test_submit_does_not_wait_for_a_cluster_that_does_not_answer():
     with socket.create_server(("127.0.0.1", 0)) as silent:
+        before = set(threading.enumerate())
         client = tiflow.connect(f"127.0.0.1:{silent.getsockname()[1]}", timeout=3_600)
         futures = tiflow.task(len).map([b"", bytes(9 << 20)])
         assert not any(future.done() for future in futures)
         client.close(cancel=True)
     assert all(future.cancelled() for future in futures)
+    eventually(
+        lambda: not [one for one in set(threading.enumerate()) - before if one.name.startswith("tiflow-calls")]
+    )
 
 
 @pytest.mark.tier(2)

@@ -13,8 +13,6 @@ from msgspec.structs import asdict, replace
 
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
-from tiflow.base.values import parse_duration_ms
-from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.connection import Connection
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
@@ -23,6 +21,7 @@ from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.results import JobReader, Result, Results
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from tiflow.python.future import Future, HasFuture
+from tiflow.python.runner import wait_ms
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
@@ -216,8 +215,16 @@ class Job(HasFuture[R_co]):
                 found = replace(found, steps=self._steps(steps_from, steps_limit))
         if job.long_running:
             with suppress(PermissionDenied):  # viewers cannot list them
-                found = replace(found, checkpoints=tuple(one.info for one in checkpoints(self).list()))
+                found = replace(found, checkpoints=self._checkpoints())
         return found
+
+    def _checkpoints(self) -> tuple[Any, ...]:
+        request = api.ListCheckpoints(api.CheckpointOwner(self.id, self.uid), limit=LIST_MAX)
+        found = page = self._client._masters.call(request)
+        while len(page) == LIST_MAX:
+            page = self._client._masters.call(replace(request, after=page[-1].key))
+            found += page
+        return tuple(one.info for one in found)
 
     def _steps(self, start: int, limit: int) -> JobSteps:
         if start < 0:
@@ -482,11 +489,7 @@ class Job(HasFuture[R_co]):
 
 def _seconds(value: Any, key: str) -> float:
     """Convert a duration. As in the standard library, a negative number means 0."""
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
-    if isinstance(value, int | float) and not isinstance(value, bool) and not math.isnan(value):
-        return max(value, 0)
-    return parse_duration_ms(value, key, 0, 1 << 53) / 1_000
+    return value if value == math.inf else wait_ms(value, key) / 1_000
 
 
 def _first_group(job: JobInfo) -> str:
@@ -521,13 +524,3 @@ def cursors(job: Job[Any]) -> dict[str, int]:
     request = api.WatchJob(job.id, job.uid, NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
         return {one.group: one.cursor for one in next(updates).placed}
-
-
-def checkpoints(job: Job[Any], *, attempt: int = 0, holder: str = "") -> Checkpoints:
-    """Return the checkpoints of a long-running job.
-
-    Args:
-        attempt: Attempt of the member that uses the checkpoints, which fences earlier attempts. Default: read-only.
-        holder: Name of the worker. Default: the job master.
-    """
-    return Checkpoints(job._client._masters, api.CheckpointOwner(job.id, job.uid, holder, attempt))

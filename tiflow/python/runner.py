@@ -37,7 +37,7 @@ class Function:
         explicit_options: The options that were given. Subclasses check them.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_wrapped", "explicit_options")
+    __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "explicit_options")
     is_workflow = False
     __name__: str
     __qualname__: str
@@ -98,7 +98,9 @@ class Function:
     def __get__(self, instance: object, owner: type | None = None) -> Self:
         if instance is None:
             return self
-        return MethodType(self, instance)  # type: ignore[return-value]
+        if not hasattr(self, "_method"):  # always the same one, so that methods are equal, and weak ones last
+            self._method = functools.update_wrapper(_Method(self), self, updated=())
+        return MethodType(self._method, instance)  # type: ignore[return-value]
 
     if not TYPE_CHECKING:  # type checkers must not accept misspelled names
 
@@ -115,6 +117,18 @@ class Function:
 
     def __repr__(self) -> str:
         return f"<tiflow.{type(self).__name__} {self.__module__}:{self.__qualname__}>"
+
+
+class _Method(functools.partial[Any]):
+    """The function of a bound method. Such a method hands out its attributes, which know nothing of its object."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("submit", "map", "start", "astart", "start_map", "options"):
+            raise AttributeError(
+                f"{name} of the method {self.__qualname__} would not get the object; take the method from its class, "
+                f"and pass the object, as in {self.__qualname__}.submit(the_object, ...)"
+            )
+        return getattr(self.func, name)
 
 
 def _new(kind: type[Function]) -> Function:

@@ -14,10 +14,10 @@ from pathlib import Path
 import click
 import pytest
 
+from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually
 from tiflow.cli.job import log_printer, results
 from tiflow.cli.main import main
-from tiflow.client import job as job_module
 
 Job = Callable[..., tuple[str, str]]
 JOB = r"""
@@ -145,7 +145,7 @@ def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, mo
 def test_a_job_master_answers_and_its_checkpoints_are_listed(job: Job, cluster: Cluster):
     client = cluster.client()
     fake = client.start({"type": "fake", "config": {"worker-count": 1, "target-tick": 1_000_000}}, id="fake")
-    eventually(lambda: list(job_module.checkpoints(client.job("fake")).list()))
+    eventually(lambda: list(checkpoints_of(client.job("fake")).list()))
 
     assert "worker-0" in job("signal fake workers")[0]
     assert "status 404" in job("signal fake /nothing?a=b", 1)[1]

@@ -12,10 +12,10 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
+from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.volumes import small_disks
 from tests.system.faults.test_blob_faults import CONFIG, FULL_DISK, LONG_S, MIB
-from tiflow.client import job as job_module
 from tiflow.client.workflows.submission import submit
 from tiflow.rpc import api
 from tiflow.spec.model import Blob
@@ -111,7 +111,7 @@ def test_jobs_wait_at_the_quotas_of_their_project_and_continue(new_cluster: NewC
 def test_a_checkpoint_waits_for_room(new_cluster: NewCluster):
     client = new_cluster(masters=1, executors=0, master_config=CONFIG).client()
     client.projects.set("default", data_max="100KiB")
-    checkpoints = job_module.checkpoints(client.job(client.start({"type": "fake"}).id), attempt=1)
+    checkpoints = checkpoints_of(client.job(client.start({"type": "fake"}).id), attempt=1)
 
     with ThreadPoolExecutor() as threads:
         write = threads.submit(checkpoints.put, "state", bytes(200_000))

@@ -15,9 +15,9 @@ from msgspec.structs import fields, replace
 
 import tiflow
 from tests.support.calls import spec_of, steps_of
+from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import issue_without_role, named
-from tiflow.client import job as job_module
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.server import FORWARDED, ON_BEHALF
@@ -279,7 +279,7 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
 def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Callers):
     admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
     first = admin.start({"type": "fake"}, id="first", project="blue", selectors=["never"])
-    job_module.checkpoints(admin.job(first.id), attempt=1).put("key", b"private")
+    checkpoints_of(admin.job(first.id), attempt=1).put("key", b"private")
     first.cancel()
     spec = replace(spec_of(admin.job(first.id)), project="red")
 

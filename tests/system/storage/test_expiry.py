@@ -9,9 +9,9 @@ import pytest
 
 import tiflow
 from tests.support.calls import start, start_map
+from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import eventually
 from tests.support.rest import Http
-from tiflow.client import job as job_module
 
 FAST = "import tiflow.master.archive.archive as archive; archive.EXPIRE_INTERVAL_S = archive.PRUNE_INTERVAL_S = 0.1"
 #: the loop that archives jobs has a bug, once a file exists
@@ -50,7 +50,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
         cluster.wait_leader()
     for id in ("large", "larger"):
         client.command(["true"], id=id, selectors=["nowhere"])
-        job_module.checkpoints(client.job(id), attempt=1).put("key", bytes(100_000))
+        checkpoints_of(client.job(id), attempt=1).put("key", bytes(100_000))
         client.job(id).cancel()
 
     for name in cluster.masters:
@@ -59,7 +59,7 @@ def test_a_database_is_added_to_a_running_cluster_and_keeps_what_expires(new_clu
     assert (client.job("succeeded").info(), list(client.job("succeeded").history().events)) == before
     assert client.job("failed").wait(timeout=30).error
     assert client.job("succeeded").tasks()
-    assert job_module.checkpoints(client.job("large")).get("key") == bytes(100_000)
+    assert checkpoints_of(client.job("large")).get("key") == bytes(100_000)
     for needs_masters in (
         lambda: list(client.job("succeeded").results(details=True)),
         lambda: client.job("failed").retry(),

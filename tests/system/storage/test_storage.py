@@ -13,8 +13,8 @@ import pytest
 
 import tiflow
 from tests.support.calls import start_map
+from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually
-from tiflow.client import job as job_module
 from tiflow.master.archive import backup as backup_file
 from tiflow.rpc import api
 
@@ -37,7 +37,7 @@ values.Values.find = fail
 def add_job(client: tiflow.Client, id: str) -> None:
     """Submit a job that never starts, with checkpoints and with more events than the state keeps."""
     client.command(["true"], id=id, selectors=["nowhere"])
-    checkpoints = job_module.checkpoints(client.job(id), attempt=2)
+    checkpoints = checkpoints_of(client.job(id), attempt=2)
     for key, value in (("large", LARGE[1:]), ("large", LARGE), ("small", id.encode()), ("empty", b""), ("no", b"x")):
         checkpoints.put(key, value)
     checkpoints.delete("no")
@@ -58,10 +58,10 @@ def fill(client: tiflow.Client) -> None:
 def contents(client: tiflow.Client) -> dict[str, Any]:
     """Return what a user can read, after checking that attempt 1 is still fenced."""
     with pytest.raises(tiflow.errors.FailedPrecondition, match="replaced by attempt 2"):
-        job_module.checkpoints(client.job("active"), attempt=1).put("small", b"late")
+        checkpoints_of(client.job("active"), attempt=1).put("small", b"late")
     found: dict[str, Any] = {"values": list(client.job("results").results())}
     for job in client.jobs():
-        checkpoints = job_module.checkpoints(client.job(job.id))
+        checkpoints = checkpoints_of(client.job(job.id))
         values = {one: hash(checkpoints.get(one.key)) for one in checkpoints.list()}
         found[job.id] = client.job(job.id).info().state, list(client.job(job.id).history().events), values
     return found
@@ -90,7 +90,7 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     expected = contents(client)
     assert sorted(expected) == ["active", "archived", "results", "values"]
     assert (len(expected["archived"][1]), len(expected["archived"][2])) == (73, 3)
-    assert job_module.checkpoints(client.job("archived")).get("large") == LARGE
+    assert checkpoints_of(client.job("archived")).get("large") == LARGE
 
     client.admin.raft_snapshot()
     cluster.restart("m1")  # it lags
@@ -186,14 +186,14 @@ def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path
         in cluster.cli("cluster", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
     )
     cluster.restart("m1")
-    assert job_module.checkpoints(client.job("active")).get("small") == b"active"
+    assert checkpoints_of(client.job("active")).get("small") == b"active"
 
 
 def test_failed_requests_end_and_leave_no_files(new_cluster):
     cluster = new_cluster(masters=1, executors=0, patches={"m1": FAILING})
     client = cluster.client()
     client.command(["true"], id="job", selectors=["nowhere"])
-    checkpoints = job_module.checkpoints(client.job("job"), attempt=1)
+    checkpoints = checkpoints_of(client.job("job"), attempt=1)
     checkpoints.put("first", LARGE)
 
     with pytest.raises(tiflow.errors.ResourceExhausted):

@@ -434,6 +434,19 @@ def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client
         client.job("a").wait(timeout=0.2)
 
 
+@pytest.mark.parametrize("progress", [False, True])
+def test_a_wait_times_out_while_no_master_answers(progress: bool):
+    with Client("127.0.0.1:1", timeout=3_600) as client, pytest.raises(TimeoutError, match="no master answered"):
+        client.job("a", uid=1).wait(timeout=0, progress=progress)
+
+
+def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(client: Client, master: Any):
+    start_map(client, "elsewhere:function", [1], id="other")
+    start_map(client, "tests.support.calls:failures", [1], id="own")
+
+    assert [bool(master.specs[id].groups[0].work.code) for id in ("other", "own")] == [False, True]
+
+
 # ---- results
 
 

@@ -2,9 +2,7 @@
 
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent import futures as standard
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -15,7 +13,7 @@ from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Gate, Queue
 from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import Packed, Packer
-from tiflow.client.shipping.uploads import DeferredUpload
+from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, pickler
@@ -28,7 +26,7 @@ CLOSED = "the connection to the cluster is closed; call tiflow.connect() again"
 
 
 class ClusterRunner:
-    """Sends the calls of a client to its cluster. See `Runner`. Thread-safe."""
+    """Sends the calls of a client to its cluster. Thread-safe."""
 
     def __init__(self, client: Connection) -> None:
         self.client = client
@@ -46,9 +44,6 @@ class ClusterRunner:
         with self.lock:
             self._queues = [*(one for one in self._queues if one.left or not one.has_ended()), queue]
         return queue
-
-    def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        return function.run_here(*args, **kwargs)
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
         options = {}
@@ -84,7 +79,9 @@ class ClusterRunner:
         template = queue.templates.get(name, project, call_options)
         with self.lock:
             lane = queue.lane_for(name, job_options)
-            packer = self._inputs.packers.setdefault(project, Packer(DeferredUpload(self.client._blobs, project)))
+            packer = self._inputs.packers.setdefault(
+                project, Packer(Upload(self.client._blobs, project, is_deferred=True))
+            )
             limits = queue.limits
             if "concurrency" in options:
                 key = getattr(named, "__module__", ""), getattr(named, "__qualname__", name)
@@ -167,17 +164,3 @@ class ClusterRunner:
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         return starting.start_map(self.client, function.target, iterables, kwargs, function.explicit_options)
-
-    def completed(
-        self, futures: Sequence[standard.Future[Any]], timeout_s: float | None, *, needs_all: bool = False
-    ) -> Iterator[standard.Future[Any]]:
-        return standard.as_completed(futures, timeout_s)
-
-    def sleep(self, duration_ms: int) -> None:
-        time.sleep(duration_ms / 1_000)
-
-    def signal(self, name: str) -> Any:
-        raise FailedPrecondition("only a workflow that runs on the cluster receives signals; start it with `start`")
-
-    def put(self, value: object, project: str) -> Any:
-        return starting.put(self.client, value, project)

@@ -14,7 +14,7 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship
-from tiflow.client.shipping.uploads import DeferredUpload, Upload
+from tiflow.client.shipping.uploads import Upload
 from tiflow.python import calls, versions
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.spec.items import items_encode
@@ -79,7 +79,7 @@ class Templates:
         return _remember(self._complete, key, Template(name, group, upload, options.get("output") != "log"))
 
     def _ship(self, work: Python, project: str, files: Mapping[str, Any]) -> tuple[GroupSpec, Upload | None]:
-        upload, attachments = DeferredUpload(self.blobs, project), Attachments()
+        upload, attachments = Upload(self.blobs, project, is_deferred=True), Attachments()
         if self.initializer is not None:
             pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
             work = replace(work, initializer=attachments.encode(pickled))

@@ -39,6 +39,11 @@ def current(path: tuple[str, ...]) -> Program:
     return _program()
 
 
+def has_imported(module: str) -> bool:
+    """Whether this process has imported a part of the user's package that has this module. Call `current` first."""
+    return module.partition(".")[0] in {name.partition(".")[0] for name in _specs.copy()}
+
+
 def renew() -> None:
     """Make this process another program, whose calls start from clean worker processes."""
     for cached in (_program, _watch, _pack):

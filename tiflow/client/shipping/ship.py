@@ -25,9 +25,11 @@ def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
 def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
     """A job outlives its client, so it brings the modules of this program. Later edits then do not affect it."""
     work = group.work
-    is_own = isinstance(work, Python) and not work.code and work.program == program.current(work.path)
-    if is_own and not (group.files and group.files.working_dir):
-        assert isinstance(work, Python)
+    if not isinstance(work, Python) or work.code or work.program != program.current(work.path):
+        return ship(group, upload)
+    # a function of another module, with plain arguments, has nothing to do with the modules of this program
+    needs_modules = work.python or group.setup or program.has_imported(work.function.partition(":")[0])
+    if needs_modules and not (group.files and group.files.working_dir):
         modules = program.packed_modules(work.path)
         if modules:
             stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
@@ -36,7 +38,7 @@ def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
 
 
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
-    """Like `ship_job`, for one group. A pool calls it once, for the fields that all its groups have in common."""
+    """Like `ship_job`, for one group. The calls of `submit` use it once, for the fields that their groups share."""
     if group.files is not None:
         from tiflow.client.shipping.sent_files import ship_files  # only now: most jobs do not need it
 

@@ -7,6 +7,7 @@ import threading
 import weakref
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
 from itertools import accumulate
 from typing import Any, BinaryIO, Self
@@ -25,21 +26,24 @@ class Upload:
     """Blobs of one project. The cluster keeps them as long as this object exists, or until the end of its `with`
     block. Thread-safe. Methods raise the errors of `Blobs.store`.
 
-    With `dry_run`, nothing is sent.
+    With `dry_run`, nothing is sent. With `is_deferred`, only `flush` uses the network. Until then, large blobs wait
+    in a temporary file, and adding them also raises OSError.
     """
 
-    def __init__(self, blobs: Blobs, project: str, *, dry_run: bool = False) -> None:
+    def __init__(self, blobs: Blobs, project: str, *, dry_run: bool = False, is_deferred: bool = False) -> None:
         self.blobs, self.project = blobs, project
         self.leases: list[Lease] = []
         self.used: list[object] = []  #: handles that must last as long
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
-        self.dry_run = dry_run
+        self.dry_run, self._is_deferred = dry_run, is_deferred
         self.is_flushed = False  #: whether `flush` has succeeded
-        self._lock = threading.RLock()
+        self._lock, self._flush_lock = threading.RLock(), threading.Lock()
         self._known: set[Blob] = set()
         self._pending: dict[Blob, Read] = {}
         self._pending_bytes = 0
         self._name = ""  #: of the pending blobs
+        self._batches: list[tuple[dict[Blob, Read], str]] = []  #: deferred blobs, with their names
+        self._file: Any = None  #: has their content
 
     def __enter__(self) -> Self:
         return self
@@ -50,7 +54,7 @@ class Upload:
 
     def another(self) -> "Upload":
         """Return an empty upload for the same project."""
-        return type(self)(self.blobs, self.project)
+        return Upload(self.blobs, self.project, is_deferred=self._is_deferred)
 
     def add(self, *parts: Any, name: str = "") -> Blob:
         """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
@@ -61,7 +65,7 @@ class Upload:
         if blob in self._known or self.dry_run:
             return blob
         if blob.size_bytes > ALONE_BYTES:
-            self._send({blob: partial(_read_views, views, list(accumulate(map(len, views), initial=0)))}, name)
+            self._pass_on({blob: partial(_read_views, views, list(accumulate(map(len, views), initial=0)))}, name)
             return blob
         data = b"".join(views)
         with self._lock:
@@ -70,7 +74,8 @@ class Upload:
             self._pending_bytes += len(data)
             self._name = name if self._name in ("", name) else "data"
             if self._pending_bytes > PENDING_BYTES_MAX or len(self._pending) == BLOBS_PER_REQUEST:
-                self._make_room()
+                self._pass_on(self._pending, self._name)
+                self._pending, self._pending_bytes, self._name = {}, 0, ""
         return blob
 
     def add_file(self, path: str, name: str = "") -> Blob:
@@ -80,77 +85,48 @@ class Upload:
                 return self.add(file.read(), name=name or path)
             blob = Blob(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
             if not (blob in self._known or self.dry_run):
-                self._send({blob: partial(_read_file, file, threading.Lock())}, name or path)
+                self._pass_on({blob: partial(_read_file, file, threading.Lock())}, name or path)
         return blob
-
-    def _make_room(self) -> None:
-        self.flush()
 
     def flush(self) -> None:
         """Wait until all blobs are on two machines."""
-        with self._lock:
-            try:
-                if self._pending:
-                    self._send(self._pending, self._name)
-            except TiflowError as error:
-                self.error = error
-            self._pending, self._pending_bytes, self._name = {}, 0, ""
-            if self.error is not None:
-                raise type(self.error)(*self.error.args)
-
-    def _send(self, blobs: dict[Blob, Read], name: str) -> None:
-        self.leases.append(self.blobs.store(self.project, blobs, name or "data"))
-        self._known.update(blobs)
-
-
-class DeferredUpload(Upload):
-    """An upload that uses the network only in `flush`. Until then, large blobs wait in a temporary file, and adding
-    them also raises OSError."""
-
-    def __init__(self, blobs: Blobs, project: str) -> None:
-        super().__init__(blobs, project)
-        self._batches: list[tuple[dict[Blob, Read], str]] = []
-        self._file: Any = None
-        self._file_lock, self._flush_lock = threading.Lock(), threading.Lock()
-
-    def _make_room(self) -> None:
-        self._send(self._pending, self._name)
-        self._pending, self._pending_bytes, self._name = {}, 0, ""
-
-    def _send(self, blobs: dict[Blob, Read], name: str) -> None:
-        with self._lock:
-            self._batches.append(({blob: self._copy(blob, read) for blob, read in blobs.items()}, name))
-            self._known.update(blobs)
-
-    def _copy(self, blob: Blob, read: Read) -> Read:
-        with self._file_lock:
-            if self._file is None:
-                self._file = tempfile.TemporaryFile()  # noqa: SIM115
-                weakref.finalize(self, self._file.close).atexit = False
-            file, lock, start = self._file, self._file_lock, self._file.seek(0, os.SEEK_END)
-            for offset in range(0, blob.size_bytes, ALONE_BYTES):
-                file.write(read(offset, min(ALONE_BYTES, blob.size_bytes - offset)))
-            file.flush()
-        return lambda offset, size: _read_file(file, lock, start + offset, size)
-
-    def flush(self) -> None:
         with self._flush_lock:
-            with self._lock:  # which is not held while sending, so that `add` never waits for the network
+            with self._lock:  # which is not held while sending, so that a deferred `add` never waits for the network
                 batches = [*self._batches, (self._pending, self._name)]
                 self._batches, self._pending, self._pending_bytes, self._name = [], {}, 0, ""
                 file, self._file = self._file, None
-            try:
+            with file or nullcontext():
                 for blobs, name in batches:
-                    if blobs and self.error is None:
-                        super()._send(blobs, name)
-            except TiflowError as error:
-                self.error = error
-            finally:
-                if file is not None:
-                    file.close()
-            if self.error is not None:
-                raise type(self.error)(*self.error.args)
+                    self._send(blobs, name)
             self.is_flushed = True
+
+    def _pass_on(self, blobs: dict[Blob, Read], name: str) -> None:
+        """Send blobs, or copy them for `flush`."""
+        if self._is_deferred:
+            with self._lock:
+                self._batches.append(({blob: self._copy(blob, read) for blob, read in blobs.items()}, name))
+        else:
+            self._send(blobs, name)
+        self._known.update(blobs)
+
+    def _send(self, blobs: dict[Blob, Read], name: str) -> None:
+        try:
+            if blobs and self.error is None:
+                self.leases.append(self.blobs.store(self.project, blobs, name or "data"))
+        except TiflowError as error:
+            self.error = error
+        if self.error is not None:
+            raise type(self.error)(*self.error.args)
+
+    def _copy(self, blob: Blob, read: Read) -> Read:
+        if self._file is None:
+            self._file = tempfile.TemporaryFile()  # noqa: SIM115
+            weakref.finalize(self, self._file.close).atexit = False
+        file, lock, start = self._file, threading.Lock(), self._file.seek(0, os.SEEK_END)
+        for offset in range(0, blob.size_bytes, ALONE_BYTES):
+            file.write(read(offset, min(ALONE_BYTES, blob.size_bytes - offset)))
+        file.flush()
+        return lambda offset, size: _read_file(file, lock, start + offset, size)
 
 
 def _read_views(views: Sequence[memoryview], starts: Sequence[int], offset: int, size: int) -> bytes:

@@ -15,7 +15,6 @@ from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from tiflow.base import terminal
 from tiflow.base.paths import for_executors, with_slashes
-from tiflow.client.shipping.credentials import has_credentials
 from tiflow.client.shipping.packing import Source, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
@@ -33,6 +32,14 @@ _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", 
 _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
 #: the target of a link that stands for a large file in the copy of a task; see `exec.data.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
+_KEY_BYTES_MAX = 16 << 10
+_is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
+_has_json_key = re.compile(rb'"private_key":\s*"-----BEGIN [A-Z ]*PRIVATE KEY-----').search  #: a service account
+_has_known_name = re.compile(
+    r"(^|/)([^/]*\.env|\.env\.[^/]+|\.envrc|\.netrc|\.pypirc|\.npmrc|\.pgpass|\.git-credentials"
+    r"|\.aws/credentials|\.docker/config\.json|\.kube/config|\.streamlit/secrets\.toml)\Z"
+).search
+_is_example = re.compile(r"\b(example|sample|template|dist)(\.env)?\Z").search
 
 
 class Rule(NamedTuple):
@@ -65,13 +72,22 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
             f"must have at most {terminal.size(BYTES_MAX)}, got {terminal.size(total)}; the largest files are {most}"
         )
         raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
-    if keys := [one.name for one in found if one.name not in named and has_credentials(one)]:
+    if keys := [one.name for one in found if one.name not in named and _has_credentials(one)]:
         logging.getLogger(__name__).warning(
             "working_dir: credentials are not sent: %s; pass them as secrets, name them in inputs to send them, or "
             "list them in .gitignore",
             ", ".join(keys[:_NAMED_MAX]),
         )
     return [one for one in found if one.name not in keys]
+
+
+def _has_credentials(source: Source) -> bool:
+    """Raises OSError."""
+    if source.kind != packs.FILE:
+        return False
+    if _has_known_name(source.name) and not _is_example(source.name):
+        return True
+    return source.size_bytes <= _KEY_BYTES_MAX and bool(_is_key(data := source.read()) or _has_json_key(data))
 
 
 def is_in_environment(path: str, root: str) -> bool:

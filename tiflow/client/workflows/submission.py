@@ -4,11 +4,12 @@ import hashlib
 import time
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from tiflow.client import starting, submission
+from tiflow.client.calls.future import CallFuture
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import program
@@ -45,6 +46,10 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
 
 def _value_of(source: Any) -> Any:
     """Wait for a future or a job among the arguments, or read a reference."""
+    if isinstance(source, CallFuture) and source.exception() is None:
+        source.fetch_deferred()
+        if source.outcome is not None:  # the caller may have changed its own copy of the value
+            return calls.decode(cast("bytes", source.outcome))
     if hasattr(source, "result"):
         return source.result()
     return source.get()

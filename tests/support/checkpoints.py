@@ -1,7 +1,9 @@
-"""Checkpoints of a job, from which a later attempt resumes the work of an earlier one."""
+"""Reads and writes the checkpoints of a job, as its members do."""
 
 from collections.abc import Iterator
+from typing import Any
 
+from tiflow.client.job import Job
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.views.records import Checkpoint
@@ -44,3 +46,13 @@ class Checkpoints:
             if len(page) < PAGE:
                 return
             after = page[-1].key
+
+
+def checkpoints_of(job: Job[Any], *, attempt: int = 0, holder: str = "") -> Checkpoints:
+    """Return the checkpoints of a long-running job.
+
+    Args:
+        attempt: Attempt of the member that uses the checkpoints, which fences earlier attempts. Default: read-only.
+        holder: Name of the worker. Default: the job master.
+    """
+    return Checkpoints(job._client._masters, api.CheckpointOwner(job.id, job.uid, holder, attempt))
