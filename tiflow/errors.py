@@ -211,15 +211,19 @@ class TaskFailed(Exception):
         job_id: Id of the job.
         group: Name of the task's group.
         index: Index of the task in its group.
+        function: Name of the function, for a call of `submit`; otherwise "".
     """
 
-    def __init__(self, error: str, job_id: str, group: str, index: int) -> None:
+    def __init__(self, error: str, job_id: str, group: str, index: int, function: str = "") -> None:
         super().__init__(error, job_id, group, index)
+        self.function = function
         self.error, self.job_id, self.group, self.index = error, job_id, group, index
 
     def __str__(self) -> str:
         log = f"tiflow job logs {self.job_id} --group {self.group} --task {self.index}"
         error = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
+        if self.function:
+            return f"a call of {escape(self.function)} has failed: {error} (its log: `{log}`)"
         return f"task {self.index} of group {self.group} of job {self.job_id}: {error} (its log: `{log}`)"
 
 

@@ -20,10 +20,11 @@ from weakref import WeakKeyDictionary
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
-from tiflow.client.calls.executor import Executor
+from tiflow.client.calls.executor import PER_CALL, Executor
 from tiflow.client.client import Client
 from tiflow.client.connect import current_client
 from tiflow.client.submission import usable_slots
+from tiflow.python.calls import call_part
 from tiflow.python.runner import options_of
 from tiflow.spec.model import THREAD_VARIABLES
 
@@ -78,10 +79,12 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         try:
             run.pool = run.pool or run.client.executor(**run.options)
             future: Future[Any]
-            if any(options_of(function) for function, _, _ in func.items):  # they apply to each call, not to a batch
+            has_options = any(options_of(function) for function, _, _ in func.items)
+            if has_options or any(map(run.options.get, PER_CALL)):  # they apply to each call, not to a batch
                 calls = [run.pool.submit(function, *args, **kwargs) for function, args, kwargs in func.items]
                 future = run.pool.submit(list, calls)
             else:
+                func.items = [(call_part, (at, one, *args), kwargs) for at, (one, args, kwargs) in enumerate(func.items)]
                 future = run.pool.submit(func)
         except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
             (future := Future()).set_exception(error)

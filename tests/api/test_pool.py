@@ -183,7 +183,7 @@ def test_processes_that_a_call_forks_can_be_terminated(pool: Executor):
 
 def test_a_worker_process_that_dies_fails_its_call_and_not_the_pool(client: tiflow.Client):
     with client.executor(retries=0) as pool:
-        with pytest.raises(TaskFailed, match="worker ended with exit code 3"):
+        with pytest.raises(TaskFailed, match=r"a call of die has failed: .*worker ended with exit code 3"):
             pool.submit(pooled.die).result(LONG_S)
         assert pool.submit(square, 3).result(LONG_S) == 9
         job = pool.id

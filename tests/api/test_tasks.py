@@ -347,6 +347,16 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
             parallel(joblib.delayed(divmod)(1, n) for n in range(3))
         assert parallel(joblib.delayed(pow)(n, 2) for n in range(200)) == [n * n for n in range(200)]
         assert os.getpid() not in parallel(joblib.delayed(os.getpid)() for _ in range(3))
+        keys = joblib.Parallel(batch_size=3)(joblib.delayed(lambda: tiflow.current().key)() for _ in range(12))
+        assert len(set(keys)) == 12
+
+
+@pytest.mark.tier(2)
+def test_the_calls_of_a_chunk_have_keys_of_their_own_and_are_not_retried_together(connected: tiflow.Client):
+    with connected.executor() as executor:
+        assert len(set(executor.map(lambda _: tiflow.current().key, range(6), chunksize=3))) == 6
+    with pytest.raises(tiflow.errors.InvalidArgument, match="chunksize = 3"):
+        connected.executor(retries=2).map(abs, range(6), chunksize=3)
 
 
 @pytest.mark.tier(2)

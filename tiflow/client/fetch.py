@@ -85,7 +85,8 @@ class Fetcher:
         if kept.file.url and kept.file.url != self._url(kept):
             return (
                 f"the result was not read: its URL {kept.file.url!r} does not match results.store = "
-                f"{self._store!r} of the masters; if the executors use a shared store, set the same results.store on the masters"
+                f"{self._store!r} of the masters; if the executors use a shared store, set the same "
+                "results.store on the masters"
             )
         if kept.file.is_blob and not kept.file.url:
             return self._fetch_durable(kept, stop)

@@ -20,7 +20,7 @@ from tiflow.client.job_list import LIST_MAX, several
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.results import JobReader, Result, Results
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
-from tiflow.python.future import Future, HasFuture
+from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
 from tiflow.python.runner import wait_ms
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -30,7 +30,7 @@ from tiflow.spec.parse import master_work
 from tiflow.spec.steps import check_signal_name
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
-from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
+from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
@@ -45,7 +45,6 @@ else:  # most commands do not need them
     job_file = Deferred("tiflow.spec.job_file")
 
 PROGRESS_POLL_S = 0.25  #: time between two looks at a job whose progress is shown and cannot be watched
-ANSWER_S = 1.0  #: time that the masters have for their answer after the timeout of a wait
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 T = TypeVar("T")
@@ -68,6 +67,10 @@ class Job(HasFuture[R_co]):
     _client: Connection = field(compare=False, repr=False)
     id: str  #: job id, which begins with its project and a colon if that is not the client's current project
     uid: int  #: unique number of the job; a later job with the same id has another one
+    _cluster: frozenset[str] = field(init=False, repr=False)  #: jobs of different clusters are never equal
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_cluster", frozenset(self._client._masters.addresses))
 
     # ---- waiting
 
@@ -173,16 +176,15 @@ class Job(HasFuture[R_co]):
                 return
             due_s = min(deadline_s, now_s + interval_s)
 
-    def _as_future(self) -> Future[R_co]:
+    def _as_future(self) -> JobFuture:
         """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""
-        future: Future[R_co] = Future()
-        self._client._job_waiter.add(self.uid, future, self.result)
-        return future
+        return self._client._job_waiter.add(self.uid, self.result)
 
     def __await__(self) -> Generator[Any, None, R_co]:
         future = self._as_future()
         try:
-            return (yield from future.__await__())
+            value: R_co = yield from future.__await__()
+            return value
         finally:
             future.cancel()
 
@@ -218,7 +220,7 @@ class Job(HasFuture[R_co]):
                 found = replace(found, checkpoints=self._checkpoints())
         return found
 
-    def _checkpoints(self) -> tuple[Any, ...]:
+    def _checkpoints(self) -> tuple[CheckpointInfo, ...]:
         request = api.ListCheckpoints(api.CheckpointOwner(self.id, self.uid), limit=LIST_MAX)
         found = page = self._client._masters.call(request)
         while len(page) == LIST_MAX:

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from tiflow.client.threads import Threads, fail, resolve
+from tiflow.python.future import JobFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import MasterChannel
@@ -30,26 +31,35 @@ class JobWaiter:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._lock = threading.Lock()
-        self._waits: dict[int, dict[Future[Any], _Wait]] = {}  #: by uid; the jobs to ask about next come first
+        self._waits: dict[int, dict[JobFuture, _Wait]] = {}  #: by uid; the jobs to ask about next come first
         self._readers = Threads("tiflow-jobs", READ_THREADS)
         self._added_s = 0.0
         self._thread: threading.Thread | None = None
 
-    def add(self, uid: int, future: Future[Any], read: Callable[[], Any]) -> None:
-        """Give the future the outcome of `read` when the job has ended. Canceling the future ends the wait."""
+    def add(self, uid: int, read: Callable[[], Any]) -> JobFuture:
+        """Return a future that gets the outcome of `read` when the job has ended. Canceling it ends the wait."""
+        future = JobFuture()
         with self._lock:
             self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
             self._added_s = time.monotonic()
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="tiflow-jobs", daemon=True)
                 self._thread.start()
+        return future
 
     def _run(self) -> None:
         while request := self._next_request():
+            with self._lock:
+                asked = [future for uid in request.uids for future in self._waits[uid]]
             try:
-                for job in self._masters.call(request):
+                ended = self._masters.call(request)
+                for job in ended:
                     waits = self._take(job.uid)  # its result is read once, for all of its futures
-                    self._readers.run(partial(resolve, waits, next(iter(waits.values())).read))
+                    futures = [future for future in waits if future.set_running_or_notify_cancel()]
+                    self._readers.run(partial(resolve, futures, next(iter(waits.values())).read))
+                for future in asked:
+                    if future.running() or future.done() or not ended:  # a reply has only some of the ended jobs
+                        future.asked.set()
             except Exception as error:  # noqa: BLE001  nobody else would end the futures
                 for uid in request.uids:
                     fail(self._take(uid), error)
@@ -72,6 +82,6 @@ class JobWaiter:
             wait_s = min(max(time.monotonic() - self._added_s, WAIT_S_MIN), WAIT_S_MAX)
         return api.WaitJobs(tuple(uids), round(wait_s * 1_000), waiter)
 
-    def _take(self, uid: int) -> dict[Future[Any], _Wait]:
+    def _take(self, uid: int) -> dict[JobFuture, _Wait]:
         with self._lock:
             return self._waits.pop(uid, {})

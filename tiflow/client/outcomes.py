@@ -5,7 +5,7 @@ the executor that ran the task. If that executor is gone, the task runs again, a
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -62,7 +62,7 @@ class OutcomeReader:
             if row.outcome != "succeeded":
                 error = row.error or row.outcome
             if row.exception:
-                values: list[Any] = [decode_exception(row.exception) if self._pickles else b""] * count
+                values: Sequence[Any] = [decode_exception(row.exception) if self._pickles else b""] * count
             elif error:
                 values = [None] * count
             else:

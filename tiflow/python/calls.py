@@ -4,6 +4,7 @@ Only clients and worker processes load pickles. Masters and agents pass them on 
 are defined in a script or a notebook are pickled by value, with cloudpickle, and those that can be imported by name.
 """
 
+import os
 import pickle
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -193,7 +194,16 @@ _decode_outcome = msgpack.Decoder(ext_hook=_load_extension).decode
 
 def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) -> list[Any]:
     """Call a function for each tuple of arguments in a chunk of `map`."""
-    return [run(function, *args) for args in chunk]
+    return [call_part(position, function, *args) for position, args in enumerate(chunk)]
+
+
+def call_part(position: int, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Make one of several calls of a task, with an idempotency key of its own."""
+    os.environ["TIFLOW_ITEM_KEY"] = f"{os.environ['TIFLOW_INDEX']}.{position}"
+    try:
+        return run(function, *args, **kwargs)
+    finally:
+        os.environ.pop("TIFLOW_ITEM_KEY", None)
 
 
 def unpack(package: Package, fetch: Fetch) -> Any:

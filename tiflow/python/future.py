@@ -1,5 +1,6 @@
 """The one class of futures that users see. Workers import this module, so it must not load the client or asyncio."""
 
+import threading
 from collections.abc import Generator
 from concurrent import futures as standard
 from contextlib import suppress
@@ -9,6 +10,8 @@ from tiflow.python.runner import wait_ms
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
+
+ANSWER_S = 1.0  #: time that the masters have after the timeout of a wait, to say whether a job has ended
 
 
 def seconds_of(timeout: Any) -> float | None:
@@ -21,7 +24,7 @@ def seconds_of(timeout: Any) -> float | None:
 class HasFuture(Generic[T_co]):
     """The base class of jobs, which count as futures in waits and among the arguments of calls."""
 
-    def _as_future(self) -> standard.Future[Any]:
+    def _as_future(self) -> "JobFuture":
         """Return a new future of the result. Canceling that future only ends the wait."""
         raise NotImplementedError
 
@@ -63,3 +66,11 @@ class Future(standard.Future[T]):
         self.add_done_callback(wake)
         await ended.wait()
         return self.result()
+
+
+class JobFuture(Future[Any]):
+    """The result of a job. The future is running while the result of the ended job is read."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.asked = threading.Event()  #: set once the masters have said whether the job has ended

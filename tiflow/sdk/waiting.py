@@ -1,6 +1,7 @@
 """`gather`, `wait` and `as_completed`, for futures and jobs, in scripts and in workflows."""
 
 import sys
+import time
 from collections.abc import Generator, Iterable, Iterator
 from concurrent import futures as standard
 from contextlib import closing, suppress
@@ -8,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
 from tiflow.errors import Canceled
-from tiflow.python.future import HasFuture, seconds_of
+from tiflow.python.future import ANSWER_S, HasFuture, JobFuture, seconds_of
 from tiflow.python.runner import replay_runner
 
 T = TypeVar("T")
@@ -112,7 +113,7 @@ def _completed(
     if replay is not None:
         ended = replay.completed(list(left), timeout_s, needs_all=needs_all)
     else:
-        ended = standard.as_completed(left, timeout_s)
+        ended = _in_time(left, timeout_s)
         if progress and left:
             ended = _with_progress(ended, list(left))
     try:
@@ -122,6 +123,23 @@ def _completed(
         for future, one in left.items():
             if future is not one:  # this ends the wait for a job, and not the job
                 future.cancel()
+
+
+def _in_time(left: dict[Any, Any], timeout_s: float | None) -> Iterator[standard.Future[Any]]:
+    """A job that has ended counts as done even if the timeout is too short for asking the masters.
+
+    The caller removes the yielded futures from `left`.
+    """
+    try:
+        yield from standard.as_completed(left, timeout_s)
+    except TimeoutError:
+        jobs = [future for future in left if isinstance(future, JobFuture)]
+        until_s = time.monotonic() + ANSWER_S
+        for future in jobs:
+            future.asked.wait(until_s - time.monotonic())
+        yield from standard.as_completed([future for future in jobs if future.running() or future.done()])
+        if left:
+            raise
 
 
 def _with_progress(

@@ -447,6 +447,23 @@ def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(client
     assert [bool(master.specs[id].groups[0].work.code) for id in ("other", "own")] == [False, True]
 
 
+def test_a_job_that_has_ended_is_done_without_any_time_to_wait(client: Client, master: Any, monkeypatch: Any):
+    monkeypatch.setattr("tiflow.sdk.waiting.ANSWER_S", 60)
+    master.add_job("a", 1)
+    master.add_row("a", 0, 1, values(5))
+    job = client.job("a")
+    assert tiflow.wait([job], 0).not_done == {job}
+
+    master.end("a")
+
+    assert tiflow.gather([job], 0) == [5]
+
+
+def test_jobs_of_different_clusters_are_not_equal(client: Client, other_master: Any):
+    with Client(other_master.address) as other:
+        assert client.job("a", uid=4) == client.job("a", uid=4) != other.job("a", uid=4)
+
+
 # ---- results
 
 

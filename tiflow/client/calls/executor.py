@@ -28,6 +28,7 @@ from tiflow.spec.options import EXECUTOR, check_options
 from tiflow.spec.parse import parse_selector
 
 FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
+PER_CALL = ("retries", "timeout", "isolated")  #: options that cannot apply to several calls in one task
 
 T = TypeVar("T")
 
@@ -109,9 +110,9 @@ class Executor(standard.Executor):
         """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
-        if chunksize > 1 and not options_of(fn).keys().isdisjoint(("retries", "timeout", "isolated")):
+        if chunksize > 1 and any({**self._options, **options_of(fn)}.get(name) for name in PER_CALL):
             raise InvalidArgument(
-                f"chunksize = {chunksize}: the task's retries, timeout or isolation would apply to whole chunks; "
+                f"chunksize = {chunksize}: the options retries, timeout and isolated would apply to whole chunks; "
                 "leave it out"
             )
         timeout_s = seconds_of(timeout)
