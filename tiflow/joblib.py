@@ -84,7 +84,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
                 calls = [run.pool.submit(function, *args, **kwargs) for function, args, kwargs in func.items]
                 future = run.pool.submit(list, calls)
             else:
-                func.items = [(call_part, (at, one, *args), kwargs) for at, (one, args, kwargs) in enumerate(func.items)]
+                func.items = [
+                    (call_part, (at, one, *args), kwargs) for at, (one, args, kwargs) in enumerate(func.items)
+                ]
                 future = run.pool.submit(func)
         except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
             (future := Future()).set_exception(error)

@@ -199,20 +199,21 @@ def submit(
     client: Connection,
     id: str,
     request: Callable[[str, str, int], api.Request[JobInfo]],
-    prefix: str = "j",
+    prefix: str = "",
     stop: Event | None = None,
 ) -> Job[Any]:
     """Send the request that creates a job. `request` gets the id, generated if `id` is "", a token, and the time.
 
-    A generated id begins with `prefix`. For `stop`, see `MasterChannel.call`.
+    A generated id begins with `prefix`, if there is one. For `stop`, see `MasterChannel.call`.
     """
     while not id:
         with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
-            return submit(client, prefix + _new_id(client).removeprefix("j"), request, stop=stop)
+            return submit(client, _new_id(client, prefix), request, stop=stop)
     with ids.submission_token() as token:
         job = client._masters.call(request(id, token, client._clock.now_ms()), stop=stop)
     return Job(client, job.id, job.uid)
 
 
-def _new_id(client: Connection) -> str:
-    return ids.new_id(client._rng, client._clock.now_ms())
+def _new_id(client: Connection, prefix: str = "") -> str:
+    id = ids.new_id(client._rng, client._clock.now_ms())
+    return prefix + id.removeprefix("j") if prefix else id

@@ -188,6 +188,8 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     assert callers.walk(outsider, callers.follower, bodies) == dict.fromkeys(bodies, "PERMISSION_DENIED")
     codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
     assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
+    (update, *_) = callers.client(outsider)._masters.stream(lambda: api.WatchCalls(((job.uid, 0),)))
+    assert (update.job.state, update.rows) == ("deleted", ())
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
     for_executors = {"StartWorkers", "StopWorkers", "FindMember", "FindOutputs"}
     assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors

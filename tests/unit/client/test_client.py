@@ -440,9 +440,12 @@ def test_a_wait_times_out_while_no_master_answers(progress: bool):
         client.job("a", uid=1).wait(timeout=0, progress=progress)
 
 
-def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(client: Client, master: Any):
+def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(client, master, tmp_path: Path, monkeypatch):
+    (tmp_path / "only_of_this_test.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    __import__("only_of_this_test")
     start_map(client, "elsewhere:function", [1], id="other")
-    start_map(client, "tests.support.calls:failures", [1], id="own")
+    start_map(client, "only_of_this_test:function", [1], id="own")
 
     assert [bool(master.specs[id].groups[0].work.code) for id in ("other", "own")] == [False, True]
 
