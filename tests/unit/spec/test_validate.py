@@ -107,11 +107,9 @@ def jobs(draw: st.DrawFn) -> JobSpec:
         groups=tuple(draw(groups(name, names[:position])) for position, name in enumerate(names)),
         priority=draw(st.integers(0, 100)),
         labels=dict(sorted(draw(st.dictionaries(ids, texts, max_size=2)).items())),
-        retries_max=draw(st.none() | st.integers(0, 1_000_000_000)),
         max_failures=draw(st.integers(0, 10_000_000)),
         open=draw(st.booleans()),
         client_ttl_ms=draw(st.integers(0, 86_400_000)),
-        on_lost_result=draw(st.sampled_from(["rerun", "fail"])),
         job_timeout_ms=draw(st.integers(0, 86_400_000)),
         queue_timeout_ms=draw(st.integers(0, 86_400_000)),
     )
@@ -195,8 +193,8 @@ def of(**changes: object) -> JobSpec:
         (of(work=Framework("")), 'type = "": must be 1 to 128'),
         (of(work=Framework("x" * 33)), "type: must have 1 to 32 characters, got 33"),
         (of(work=Framework("a", "b c")), 'kind = "b c": must'),
-        (of(work=Framework("a")), "groups: a framework job must have a single group"),
-        (of(name="master", work=Framework("a")), "open: must be true for a framework job"),
+        (of(work=Framework("a")), "groups: a long-running job must have a single group"),
+        (of(name="master", work=Framework("a")), "open: must be true for a long-running job"),
         (of(selectors=(Selector("a", "like", ("b",)),)), 'selectors.op = "like": must be one of eq'),
         (of(selectors=(Selector("a"),)), "selectors: eq needs 1 values, got 0"),
         (of(selectors=(Selector("a", "exists", ("b",)),)), "selectors: exists needs 0 values, got 1"),
@@ -220,7 +218,7 @@ def of(**changes: object) -> JobSpec:
         (of(grace_ms=3_600_001), "grace_ms = 3600001: must be between 0 and 3600000"),
         (
             of(items=items_encode(["x" * 10_000] * 500), count=500),
-            "at most 4194304 bytes, got 5001581; put the items into files",
+            "at most 4194304 bytes, got 5001579; put the items into files",
         ),
     ],
 )
