@@ -60,13 +60,6 @@ class Lane:
     job: "CallsJob | None" = None  #: the newest one
     is_retired: bool = False  #: whether its job ends when it has no calls, to make room for other lanes
     in_order: int = 0  #: number of calls in `Inputs` that later calls must stay behind
-    main: bytes = b""  #: the definitions of `__main__`
-    main_until_s: float = 0.0  #: until when further calls share `main`
-
-    def update_main(self) -> None:
-        """Pickle the definitions of the script, unless the next calls will share a group with earlier ones."""
-        if not (self.job and self.job.pending) and time.monotonic() >= self.main_until_s:
-            self.main = pickler.dump_main()
 
 
 class SentGroup:
@@ -91,9 +84,9 @@ class _Draft:
     functions: dict[bytes, int] = field(default_factory=dict)  #: the position of each
     attachments: Attachments = field(default_factory=Attachments)
 
-    def spec(self, main: bytes, reader: str) -> GroupSpec:
+    def spec(self, reader: str) -> GroupSpec:
         base = self.template.group
-        work = replace(base.work, functions=tuple(self.functions), main=main)
+        work = replace(base.work, functions=tuple(self.functions), main=pickler.dump_main())
         if self.template.shows_output:
             work = replace(work, reader=reader)
         return replace(
@@ -324,7 +317,7 @@ class CallsJob:
                 continue
             more = len(call.arguments) + 16 + 100 * len(call.blobs)
             if draft is None:
-                more += len(self.lane.main) + len(call.function) + 200 * len(call.template.group.attachments)
+                more += len(call.function) + 200 * len(call.template.group.attachments)
                 more += len(call.template.group.work.initializer) + 2_000  # type: ignore[union-attr]
                 is_full = len(drafts) == api.ADDED_GROUPS_MAX
             else:
@@ -353,7 +346,7 @@ class CallsJob:
     def _add_groups(self) -> None:
         """Send the first of the unsent requests. A quota has the time of a lease to make room for it."""
         drafts, refused = self._unsent[0], []
-        specs = tuple(draft.spec(self.lane.main, self._link.output.reader) for draft in drafts)
+        specs = tuple(draft.spec(self._link.output.reader) for draft in drafts)
         with self._lock:
             drop = tuple(self._droppable)
         try:

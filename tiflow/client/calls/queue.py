@@ -2,7 +2,6 @@
 
 import logging
 import threading
-import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -27,7 +26,6 @@ from tiflow.spec.validate import check_job
 CLIENT_TTL_S = 30.0
 LANES_MAX = 100  #: sets of job options whose jobs stay open while they have no calls
 LABEL_CHARS_MAX = 60
-MAIN_S = 0.1  #: time for which calls that are held back share the definitions of the script
 ABORT_S_MAX = 2.0  #: time limit for canceling the jobs
 
 
@@ -100,8 +98,6 @@ class Queue:
                 staged.append(call)
             else:
                 self.advance(call)
-        if calls and calls[-1].future.job is None and time.monotonic() >= lane.main_until_s:
-            lane.main_until_s = time.monotonic() + MAIN_S
         return staged
 
     def take_prepared(self, call: Call) -> None:

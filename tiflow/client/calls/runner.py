@@ -105,7 +105,6 @@ class ClusterRunner:
             ready.append(call)
         if pickled is not None:
             pickled.warn_of_copies(has_initializer=queue.templates.initializer is not None)
-        lane.update_main()
         with self.lock:
             self._check_open(queue)
             staged = queue.add(lane, ready)
