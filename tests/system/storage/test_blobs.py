@@ -253,7 +253,7 @@ def test_handles_that_cannot_be_used_are_named(cluster: Cluster, client: tiflow.
     with cluster.client() as other:
         closed = other.put(bytes(1_000))
         assert start(client, len, closed).result() == 1_000
-    with pytest.raises(tiflow.errors.FailedPrecondition, match="its client was closed, or .*; put the value again"):
+    with pytest.raises(tiflow.errors.FailedPrecondition, match=r"its client was closed, or .*; put the value again"):
         start(client, len, closed).result()
     with pytest.raises(tiflow.errors.InvalidArgument, match=r"in project other>: belongs to another project"):
         start(client, len, client.put("x", project="other")).result()
