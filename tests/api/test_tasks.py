@@ -54,6 +54,7 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
         ({"retries": -2}, "retries = -2: must be"),
         ({"retry_on": OSError}, "add retries = 3"),
         ({"retries": 1, "retry_on": []}, "retry_on = .*is empty"),
+        ({"retries": 1, "retry_on": 3}, "only commands have exit codes"),
         ({"timeout": "soon"}, 'timeout = "soon": is not a duration'),
         ({"timeout": 0}, "timeout = .*must be between"),
     ],
@@ -90,6 +91,27 @@ def test_call_options_share_a_job_and_travel_with_their_task(connected: tiflow.C
         assert list(executor.map(tiflow.task(color), ["COLOR"])) == ["red"]
     names = {"function": 1, "fn": 2, "self": 3, "args": 4}
     assert tiflow.task("builtins:dict").submit(**names).result(LONG_S) == names
+
+
+@pytest.mark.tier(2)
+def test_a_name_does_not_bypass_the_decorator_of_a_function(connected: tiflow.Client, tmp_path: Path, monkeypatch):
+    (tmp_path / "only_named.py").write_text(
+        "import tiflow\ndouble = tiflow.task(lambda x: 2 * x, timeout=60)\nflow = tiflow.workflow(lambda x: x)\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def ways(name: str, **options: int) -> list:
+        job_file = {"function": name, "items": [1], "path": [str(tmp_path)], **options}
+        named = tiflow.task(name, **options)
+        return [named.submit(1), named.start(1), connected.start(job_file)]
+
+    for name, reason in (("only_named:double", "its decorator has timeout=60"), ("only_named:flow", "is a workflow")):
+        for call in ways(name):
+            with pytest.raises(Exception, match=reason):
+                call.result(LONG_S)
+    assert tiflow.gather(ways("only_named:double", timeout=30), LONG_S) == [2, 2, [2]]
+    with pytest.raises(TypeError, match="is a workflow"):
+        tiflow.task(functools.partial(tiflow.workflow(lambda x: x), 1))
 
 
 @pytest.mark.tier(2)

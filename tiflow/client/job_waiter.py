@@ -7,6 +7,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from tiflow.base.threads import OwnThread
 from tiflow.client.threads import Threads, fail, resolve
 from tiflow.python.future import JobFuture
 from tiflow.rpc import api
@@ -42,7 +43,7 @@ class JobWaiter:
             self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
             self._added_s = time.monotonic()
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="tiflow-jobs", daemon=True)
+                self._thread = OwnThread(target=self._run, name="tiflow-jobs", daemon=True)
                 self._thread.start()
         return future
 

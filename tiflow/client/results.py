@@ -1,6 +1,5 @@
 """The results of a job, as `Job.result` and `Job.results` return them: one for each task, read on demand."""
 
-import threading
 import time
 import weakref
 from collections import OrderedDict
@@ -13,6 +12,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, TypeVar
 
 from tiflow.base.startup import Deferred
+from tiflow.base.threads import OwnThread
 from tiflow.client.connection import Connection
 from tiflow.client.fetch import Fetcher, Kept
 from tiflow.client.job_list import LIST_MAX
@@ -336,7 +336,7 @@ class Results(Generic[T]):
             future, first = Future(), islice(self._items, 1)
             # not the loop's executor: its few threads are for short calls, and the loop cannot close while one waits
             arguments = [future], lambda: list(first)
-            threading.Thread(target=resolve, args=arguments, name="tiflow-results", daemon=True).start()
+            OwnThread(target=resolve, args=arguments, name="tiflow-results", daemon=True).start()
         try:
             found = await future
         except asyncio.CancelledError:

@@ -7,6 +7,8 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from typing import Any
 
+from tiflow.base.threads import OwnThread
+
 #: time after which a waiting thread wakes up and waits again. Python handles Ctrl-C in the main thread, but does not
 #: always wake it up for that
 WAIT_S_MAX = 0.5
@@ -30,7 +32,7 @@ class Threads:
             if not self._free:
                 return
             self._free -= 1
-        threading.Thread(target=self._run_all, name=self._name, daemon=True).start()
+        OwnThread(target=self._run_all, name=self._name, daemon=True).start()
 
     def _run_all(self) -> None:
         while True:

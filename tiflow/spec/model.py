@@ -130,6 +130,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: a random name, known only to that client, under which executors offer it the output of the calls; "": none
     reader: str = ""
     program: Program = Program()
+    #: if the caller knew only the name of `function`: the names of the call options that the caller has given. The
+    #: worker refuses a task whose decorator has further options, because it is too late to apply them
+    options: tuple[str, ...] | None = None
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):

@@ -31,6 +31,7 @@ from tiflow.spec.model import (
     Limits,
     OutputsOf,
     PlacementPolicy,
+    Python,
     RetryPolicy,
     Selector,
 )
@@ -367,6 +368,10 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
     for name in NEED_RETRIES:
         if name in given and "retries" not in given and not place.is_retried:
             raise InvalidArgument(f"{key_of(name)}: has no effect alone; add retries = 3, for example")
+    if place is TASK and "retry_on" in given and int in map(type, parsed(given, "retry_on")):
+        raise InvalidArgument(
+            f"retry_on = {show(given['retry_on'])}: must be exception types; only commands have exit codes"
+        )
     if place.has_many_groups and given.get("placement") and parsed(given, "placement").max_per_executor:
         raise InvalidArgument(
             f"placement.max_per_executor: does not apply to {place.name}; use concurrency, resources or start_map"
@@ -427,6 +432,9 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
         fields["files"] = _files(group.files, given, directory)
     if "outputs" in given:
         fields["directory"] = ""
+    if isinstance(group.work, Python) and group.work.options is not None:
+        names = {*group.work.options, *(CALL_KINDS.keys() & given)}
+        fields["work"] = replace(group.work, options=tuple(sorted(names)))
     return replace(group, **fields)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from tiflow.base.threads import OwnThread
 from tiflow.client.calls.output import ShownOutput
 from tiflow.client.connection import Connection
 from tiflow.client.outcomes import FETCH_THREADS
@@ -210,6 +211,6 @@ class Link:
 
 
 def _start(work: Callable[[], None]) -> threading.Thread:
-    thread = threading.Thread(target=work, name="tiflow-calls", daemon=True)
+    thread = OwnThread(target=work, name="tiflow-calls", daemon=True)
     thread.start()
     return thread

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress
 
+from tiflow.base.threads import OwnThread
 from tiflow.client.display.progress_bar import hidden
 from tiflow.errors import TiflowError, escape
 from tiflow.rpc import tiflow_pb2 as pb
@@ -53,7 +54,7 @@ class ShownOutput:
             self._job_uid = job_uid
             if self.is_shown and address not in self._readers and len(self._readers) < EXECUTORS_MAX:
                 stop = Stop()
-                thread = threading.Thread(target=self._read, args=(address, stop), name="tiflow-output", daemon=True)
+                thread = OwnThread(target=self._read, args=(address, stop), name="tiflow-output", daemon=True)
                 thread.start()
                 self._readers[address] = thread, stop
 
