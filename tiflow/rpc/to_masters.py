@@ -6,6 +6,7 @@ takes time, so a client that makes many calls looks for the leader in the backgr
 """
 
 import os
+import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
