@@ -15,9 +15,9 @@ from msgspec.structs import fields, replace
 
 import tiflow
 from tests.support.calls import spec_of, steps_of
+from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
-from tiflow.client import job as job_module
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
@@ -41,7 +41,7 @@ ALLOWED = {
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|CloseGroups|CancelTasks|RenewClient"
-    "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
+    "|WatchCalls|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
@@ -188,6 +188,8 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     assert callers.walk(outsider, callers.follower, bodies) == dict.fromkeys(bodies, "PERMISSION_DENIED")
     codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
     assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
+    (update, *_) = callers.client(outsider)._masters.stream(lambda: api.WatchCalls(((job.uid, 0),)))
+    assert (update.job.state, update.rows) == ("deleted", ())
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
     for_executors = {"StartWorkers", "StopWorkers", "FindMember", "FindOutputs"}
     assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
@@ -279,7 +281,7 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
 def test_a_job_cannot_inherit_the_checkpoints_of_another_project(callers: Callers):
     admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
     first = admin.start({"type": "fake"}, id="first", project="blue", selectors=["never"])
-    job_module.checkpoints(admin.job(first.id), attempt=1).put("key", b"private")
+    checkpoints_of(admin.job(first.id), attempt=1).put("key", b"private")
     first.cancel()
     spec = replace(spec_of(admin.job(first.id)), project="red")
 

@@ -434,6 +434,41 @@ def test_the_error_of_a_wait_that_times_out_contains_the_state_of_the_job(client
         client.job("a").wait(timeout=0.2)
 
 
+@pytest.mark.parametrize("progress", [False, True])
+def test_a_wait_times_out_while_no_master_answers(progress: bool):
+    with Client("127.0.0.1:1", timeout=3_600) as client, pytest.raises(TimeoutError, match="no master answered"):
+        client.job("a", uid=1).wait(timeout=0, progress=progress)
+
+
+def test_a_job_brings_the_modules_of_the_program_only_if_it_may_need_them(
+    client, master, tmp_path: Path, monkeypatch
+):
+    (tmp_path / "only_of_this_test.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    __import__("only_of_this_test")
+    start_map(client, "elsewhere:function", [1], id="other")
+    start_map(client, "only_of_this_test:function", [1], id="own")
+
+    assert [bool(master.specs[id].groups[0].work.code) for id in ("other", "own")] == [False, True]
+
+
+def test_a_job_that_has_ended_is_done_without_any_time_to_wait(client: Client, master: Any, monkeypatch: Any):
+    monkeypatch.setattr("tiflow.sdk.waiting.ANSWER_S", 60)
+    master.add_job("a", 1)
+    master.add_row("a", 0, 1, values(5))
+    job = client.job("a")
+    assert tiflow.wait([job], 0).not_done == {job}
+
+    master.end("a")
+
+    assert tiflow.gather([job], 0) == [5]
+
+
+def test_jobs_of_different_clusters_are_not_equal(client: Client, other_master: Any):
+    with Client(other_master.address) as other:
+        assert client.job("a", uid=4) == client.job("a", uid=4) != other.job("a", uid=4)
+
+
 # ---- results
 
 
