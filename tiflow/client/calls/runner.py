@@ -79,9 +79,9 @@ class ClusterRunner:
         template = queue.templates.get(name, project, call_options)
         with self.lock:
             lane = queue.lane_for(name, job_options)
-            packer = self._inputs.packers.setdefault(
-                project, Packer(Upload(self.client._blobs, project, is_deferred=True))
-            )
+            packer = self._inputs.packers.get(project)
+            if packer is None:
+                packer = self._inputs.packers[project] = Packer(Upload(self.client._blobs, project, is_deferred=True))
             limits = queue.limits
             if "concurrency" in options:
                 key = getattr(named, "__module__", ""), getattr(named, "__qualname__", name)

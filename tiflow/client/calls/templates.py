@@ -45,17 +45,17 @@ class Templates:
     blobs: Blobs
     path: tuple[str, ...] | None = None  #: import path of the workers; None: the path of this process
     initializer: Any = None  #: the function of an executor that prepares each worker process, with its arguments
-    _shipped: dict[str, tuple[GroupSpec, Upload | None]] = field(default_factory=dict)
-    _complete: dict[tuple[str, str, str], Template] = field(default_factory=dict)
-    _paths: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    _shipped: dict[object, tuple[GroupSpec, Upload | None]] = field(default_factory=dict)
+    _complete: dict[object, Template] = field(default_factory=dict)
+    _paths: dict[object, tuple[str, ...]] = field(default_factory=dict)
 
     def get(self, name: str, project: str, options: Mapping[str, Any]) -> Template:
         """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
         files = {key: options[key] for key in _SHIPPED if key in options}
-        place = repr((current_directory(), sys.path))
+        place = current_directory(), *sys.path
         own_path = self._paths.get(place) or _remember(self._paths, place, program.import_path())
         current = program.current(own_path)
-        files_key = repr((project, files, place, current.id, _versions_of(options.get("inputs", ()))))
+        files_key = project, place, current.id, repr((files, _versions_of(files.get("inputs", ())))) if files else ""
         key = name, files_key, repr(options)
         template = self._complete.get(key)
         if template is not None and (template.upload is None or template.upload.error is None):
