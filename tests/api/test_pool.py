@@ -397,7 +397,7 @@ def test_a_pool_without_references_ends(client: tiflow.Client):
     del pool
 
     assert future.result(LONG_S) == 36
-    eventually(lambda: not future.job.is_active())
+    eventually(lambda: client.job(future.job.id).info().ended)
 
 
 # Futures, asyncio, threads and forks.

@@ -129,7 +129,7 @@ def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client, monkeypatc
     monkeypatch.setattr(calls_job, "KEPT_GROUPS_MAX", 2)
     futures = tiflow.task(divmod, concurrency=1).map([1] * 8, [0, 1] * 4)
     tiflow.gather(futures, LONG_S, return_exceptions=True)
-    eventually(lambda: not futures[0].job.is_active())
+    eventually(lambda: connected.job(futures[0].job.id).info().ended)
 
     jobs = [connected.job(id).info() for id in dict.fromkeys(future.job.id for future in futures)]
     assert [job.id.partition("-")[0] for job in jobs] == ["divmod"] * 3

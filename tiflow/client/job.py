@@ -155,7 +155,7 @@ class Job(HasFuture[R_co]):
         masters = self._client._masters
 
         def call(request: api.Request[T]) -> T:
-            left_s = max(deadline_s - time.monotonic(), 0)
+            left_s = max(deadline_s - time.monotonic(), ANSWER_S)
             return masters.call(request, timeout_s=min(masters.timeout_s, left_s + ANSWER_S))
 
         due_s = min(deadline_s, time.monotonic() + interval_s)

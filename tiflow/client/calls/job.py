@@ -143,9 +143,6 @@ class CallsJob:
         sent = [future for group in self._groups.values() for future in group.futures.values()]
         return sent + [call.future for call in self.pending]
 
-    def is_active(self) -> bool:
-        return self in self._link.jobs
-
     def forget(self, future: CallFuture) -> None:
         """Clean up after a future is done. If it was canceled, its call is stopped."""
         group = future.group

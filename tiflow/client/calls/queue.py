@@ -26,7 +26,7 @@ from tiflow.spec.validate import check_job
 CLIENT_TTL_S = 30.0
 LANES_MAX = 100  #: sets of job options whose jobs stay open while they have no calls
 LABEL_CHARS_MAX = 60
-ABORT_S_MAX = 2.0  #: time limit for canceling the jobs
+ABORT_S_MAX = 2.0  #: canceling is given up if no job ends for this long
 
 
 @dataclass
@@ -247,7 +247,9 @@ class Queue:
         for future in claimed:
             self._resolve(future, None)
         if link is not None:
-            link.ended.wait(ABORT_S_MAX)
+            count = len(jobs)
+            while not link.ended.wait(ABORT_S_MAX) and len(link.jobs) < count:
+                count = len(link.jobs)
             link.stop()
 
     def join(self) -> None:
