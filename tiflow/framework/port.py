@@ -69,23 +69,6 @@ LOST: Final = "lost"  #: together with its executor
 HANDED_BACK: Final = "handed back"  #: the job was paused, or the executor was drained or could not start the process
 
 
-def name_of(group: str, index: int, count: int) -> str:
-    """Return the name of a member. The workers of a group with several tasks are told apart by their index."""
-    if group == MASTER_GROUP:
-        return MASTER
-    return group if count == 1 else f"{group}/{index}"
-
-
-def place_of(name: str) -> tuple[str, int]:
-    """Return the group and the index of a member. Raises ValueError if the name is invalid."""
-    group, slash, index = (name or MASTER_GROUP).partition("/")
-    if not slash:
-        return group, 0
-    if not index.isdecimal() or len(index) > 9:
-        raise ValueError(f"worker name {name[:140]!r}: must not contain a slash")
-    return group, int(index)
-
-
 class About(Struct, frozen=True):
     """The identity and the configuration of a member."""
 

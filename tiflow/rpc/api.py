@@ -438,9 +438,7 @@ class StopWorkers(Request[None], frozen=True):
     uid: Count
     attempt: Count
     group: Text
-    start: Count
-    stop: Count
-    forget: bool = False  #: whether to drop the group if all its workers have ended
+    forget: bool = False  #: whether to drop the group if its worker has ended
     number: Count = 0
     settled: Count = 0
 
@@ -836,7 +834,6 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
     reads = True
     holder: CheckpointOwner
     group: Text
-    index: Count
 
 
 class FoundOutputs(Struct, frozen=True):

@@ -6,17 +6,16 @@ same uid. So each call names its executor, and others refuse it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import grpc
 
 from tiflow.base.startup import Deferred
-from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.spec.blobs import Route
-from tiflow.spec.model import MASTER_GROUP
 from tiflow.views.records import ExecutorInfo, TaskInfo
 
 if TYPE_CHECKING:
@@ -63,16 +62,6 @@ def read_error(failure: grpc.RpcError) -> TiflowError:
         return FailedPrecondition("the executor does not know this request; upgrade it, or check its advertise-addr")
     error = from_rpc_error(failure, write=False)
     return error if is_ours(failure) else Unavailable(str(error))
-
-
-def address_of(group: str, tasks: Sequence[TaskInfo]) -> str:
-    """Return the address of the executor of a member, which is the first task. Raises NotFound and Unavailable."""
-    member = f"worker {group}" if group != MASTER_GROUP else "the job master"
-    if not tasks or tasks[0].state in ("succeeded", "failed", "canceled", "skipped"):
-        raise NotFound(f"{member} has ended" if tasks else f"{member} not found")
-    if not tasks[0].address:
-        raise Unavailable(f"{member} is {tasks[0].state}: it has no executor")
-    return tasks[0].address
 
 
 def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[ExecutorInfo]:

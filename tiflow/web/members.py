@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from tiflow.errors import NotFound, TiflowError, Unavailable
-from tiflow.framework.port import BODY_BYTES_MAX, MASTER, MASTER_GROUP, RESERVED_ROUTES, name_of
+from tiflow.framework.port import BODY_BYTES_MAX, MASTER, MASTER_GROUP, RESERVED_ROUTES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import from_rpc_error
 from tiflow.rpc.to_peers import Channels
@@ -85,8 +85,12 @@ def route_to_member(state: State, job_id: str, path: str, message: pb.AskMemberR
             "no job master that could serve it"
         )
     message.job_uid = job.uid
-    message.to, group, index, message.path = _target(state, job, path)
-    return _address(state, job, message.to, group, index)
+    message.to, message.path = _target(state, job, path)
+    for placement in state.placements_of(job.uid):
+        if placement.group == (message.to or MASTER_GROUP):
+            return state.executors[placement.executor].address
+    member = f"worker {message.to}" if message.to else "the job master"
+    raise Unavailable(f"{member} of job {job.id} is not running")
 
 
 async def ask_member(channels: Channels, address: str, message: pb.AskMemberRequest) -> pb.AskMemberReply:
@@ -97,35 +101,16 @@ async def ask_member(channels: Channels, address: str, message: pb.AskMemberRequ
     return reply
 
 
-def _target(state: State, job: Job, path: str) -> tuple[str, str, int, str]:
-    """Return the name, group and index of the requested member, and the path below it."""
+def _target(state: State, job: Job, path: str) -> tuple[str, str]:
+    """Return the name of the requested member, and the path below it."""
     first, _, rest = path.partition("/")
     if first == "master":
-        return MASTER, MASTER_GROUP, 0, f"/{rest}"
+        return MASTER, f"/{rest}"
     if first in RESERVED_ROUTES:
         raise NotFound(f"route {first} not found; the job master serves /api/v1/jobs/{job.id}/master/{path[:128]}")
     if first != "workers" or not rest:
-        return MASTER, MASTER_GROUP, 0, f"/{path}"
+        return MASTER, f"/{path}"
     group, _, rest = rest.partition("/")
-    found = state.groups.get((job.uid, group))
-    if found is None or group == MASTER_GROUP:
+    if (job.uid, group) not in state.groups or group == MASTER_GROUP:
         raise NotFound(f"worker {group[:128]} of job {job.id} not found")
-    index = 0
-    if found.count > 1:
-        number, _, rest = rest.partition("/")
-        if not number.isdecimal() or len(number) > 9 or int(number) >= found.count:
-            raise NotFound(
-                f"worker {group}/{number[:20]} of job {job.id} not found; the group has {found.count} workers, "
-                "numbered from 0"
-            )
-        index = int(number)
-    return name_of(group, index, found.count), group, index, f"/{rest}"
-
-
-def _address(state: State, job: Job, name: str, group: str, index: int) -> str:
-    for placement in state.placements_of(job.uid):
-        bit = index - placement.start
-        if placement.group == group and bit >= 0 and placement.left >> bit & 1:
-            return state.executors[placement.executor].address
-    member = f"worker {name}" if name else "the job master"
-    raise Unavailable(f"{member} of job {job.id} is not running")
+    return group, f"/{rest}"

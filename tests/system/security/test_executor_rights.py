@@ -185,8 +185,8 @@ def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
             api.GetCheckpoint(holder, "key"),
             api.ListCheckpoints(holder),
             api.DeleteCheckpoint(holder, "key"),
-            api.FindMember(holder, "master", 0),
-            api.StopWorkers(job.uid, attempt, "none", 0, 1),
+            api.FindMember(holder, "master"),
+            api.StopWorkers(job.uid, attempt, "none"),
         )
         return {type(one).__name__: api.encode(one) for one in requests}
 
@@ -194,7 +194,7 @@ def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
     for tls, attempt in ((other, 1), (other, 0), (own, 0), (own, 4_000_000_000)):
         assert set(callers.walk(tls, callers.follower, bodies(attempt)).values()) == {"PERMISSION_DENIED"}
     _, ticket = callers.client(own)._masters.call(
-        api.FindMember(api.CheckpointOwner(job.id, job.uid, "", 1), "master", 0)
+        api.FindMember(api.CheckpointOwner(job.id, job.uid, "", 1), "master")
     )
     assert served(callers, own, ticket, job.uid, attempt=1, to="x") == {"Deliver", "AskMember"}
     assert served(callers, own, ticket, job.uid, attempt=1, to="x", sender="worker-0") == {"AskMember"}

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.master.test_members import fail
 from tests.unit.sched.support import Cluster
-from tests.unit.sched.test_framework import place, start, submit
+from tests.unit.sched.test_framework import place, submit
 from tiflow.master.leader.members import MemberTracker
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
@@ -19,25 +19,6 @@ def cluster() -> Cluster:
 def report(placement: Placement, index: int, status: bytes = b"") -> pb.Report:
     sample = pb.Sample(name="done", value=index)
     return pb.Report(placement=placement.id, index=index, status=status, samples=[sample])
-
-
-def test_metrics_are_shown_until_the_attempt_ends_even_if_workers_share_a_placement(cluster: Cluster):
-    job, executor = submit(cluster), cluster.register(slots=9)
-    place(cluster, job, executor)
-    start(cluster, job)
-    running = place(cluster, job, executor, "w")
-    tracker = MemberTracker(1, cluster.machine, {}, fail)
-    session = Session(executor.uid, executor.incarnation, 1)
-    for index in range(2):
-        tracker.take_report(session, report(running, index))
-    assert [(job_id, name, sample.value) for job_id, name, sample in tracker.samples()] == [
-        ("j", "w/0", 0),
-        ("j", "w/1", 1),
-    ]
-
-    cluster.event(running, "failed", 0, 1)
-
-    assert [name for _, name, _ in tracker.samples()] == ["w/1"]
 
 
 def test_only_reports_of_the_executor_that_runs_the_attempt_are_accepted(cluster: Cluster):

@@ -26,7 +26,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import Executor, Job, Placement
 from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, Framework, GroupSpec, JobSpec
 
-CONFIGS = (b"\x92\x80\x80",)  #: two empty configurations
+CONFIGS = (b"\x91\x80",)  #: an empty configuration
 RETRY = replace(DEFAULT_RETRY, attempts=3)
 
 
@@ -45,13 +45,15 @@ class Harness:
         spec = JobSpec("j", (GroupSpec(MASTER_GROUP, Framework("t")),), open=True)
         self.job: Job = self.cluster.apply(SubmitJob(spec, "token", self.cluster.now_ms))
         self.master = self.place(MASTER_GROUP, 0, 1)
-        self.start("w")
-        self.worker = self.place("w", 0, 2)
+        for name in ("w0", "w1"):
+            self.start(name)
+        self.workers = [self.place(name, 0, 1) for name in ("w0", "w1")]
+        self.worker = self.workers[0]
         self.session = self.connect()
 
     def start(self, name: str) -> None:
         self.cluster.apply(
-            StartWorkers(self.job.uid, 1, GroupSpec(name, Framework("t", "kind"), 2, CONFIGS, retry=RETRY))
+            StartWorkers(self.job.uid, 1, GroupSpec(name, Framework("t", "kind"), 1, CONFIGS, retry=RETRY))
         )
 
     def place(self, group: str, start: int, stop: int, attempt: int = 1) -> Placement:
@@ -65,11 +67,11 @@ class Harness:
         return session
 
     def apply_event(self, kind: str, index: int, **fields: Any) -> None:
-        event = TaskEvent(self.worker.id, index, index + 1, kind, **fields)
+        event = TaskEvent(self.workers[index].id, 0, 1, kind, **fields)
         self.cluster.apply(TaskEvents(self.executor.uid, self.executor.incarnation, (event,)))
 
     def report(self, index: int, status: dict[str, Any], *samples: pb.Sample) -> None:
-        message = pb.Report(placement=self.worker.id, index=index, status=msgpack.encode(status), samples=samples)
+        message = pb.Report(placement=self.workers[index].id, status=msgpack.encode(status), samples=samples)
         self.tracker.take_report(self.session, message)
 
     def updates(self) -> list[tuple[bool, dict[str, pb.Member]]]:
@@ -88,8 +90,8 @@ def test_the_complete_state_is_sent_once_and_then_only_changes(harness: Harness)
     ((whole, rows),) = harness.updates()
     assert whole
     assert {name: (row.state, row.kind, row.executor) for name, row in rows.items()} == {
-        "w/0": ("placed", "kind", "a"),
-        "w/1": ("placed", "kind", "a"),
+        "w0": ("placed", "kind", "a"),
+        "w1": ("placed", "kind", "a"),
     }
     assert harness.updates() == []
 
@@ -98,8 +100,8 @@ def test_the_complete_state_is_sent_once_and_then_only_changes(harness: Harness)
 
     ((whole, rows),) = harness.updates()
     assert not whole
-    assert rows["w/1"].state == "running"
-    assert msgpack.decode(rows["w/0"].status) == {"n": 1}
+    assert rows["w1"].state == "running"
+    assert msgpack.decode(rows["w0"].status) == {"n": 1}
     harness.report(0, {"n": 1})
     assert harness.updates() == [], "an unchanged report causes no update"
 
@@ -112,7 +114,7 @@ def test_the_error_of_a_failed_attempt_is_sent_although_a_retry_follows(harness:
 
     ((_, rows),) = harness.updates()
 
-    row = rows["w/0"]
+    row = rows["w0"]
     assert (row.state, row.attempt, row.failures, row.error) == ("waiting", 2, 1, "ValueError: x")
 
 
@@ -122,7 +124,7 @@ def test_the_end_of_a_worker_is_sent_with_its_result(harness: Harness):
 
     ((_, rows),) = harness.updates()
 
-    assert (rows["w/0"].state, msgpack.decode(rows["w/0"].result)) == ("succeeded", 42)
+    assert (rows["w0"].state, msgpack.decode(rows["w0"].result)) == ("succeeded", 42)
 
 
 def test_an_unreadable_result_of_an_older_log_is_sent_as_empty(harness: Harness):
@@ -130,7 +132,7 @@ def test_an_unreadable_result_of_an_older_log_is_sent_as_empty(harness: Harness)
 
     rows = harness.updates()[0][1]
 
-    assert (rows["w/0"].state, rows["w/0"].result) == ("succeeded", b"")
+    assert (rows["w0"].state, rows["w0"].result) == ("succeeded", b"")
 
 
 def test_a_new_session_receives_the_complete_state(harness: Harness):
@@ -140,7 +142,7 @@ def test_a_new_session_receives_the_complete_state(harness: Harness):
     ((whole, rows),) = harness.updates()
 
     assert whole
-    assert set(rows) == {"w/0", "w/1"}
+    assert set(rows) == {"w0", "w1"}
 
 
 def test_a_large_update_is_sent_in_parts(harness: Harness, monkeypatch: pytest.MonkeyPatch):
@@ -153,8 +155,8 @@ def test_a_large_update_is_sent_in_parts(harness: Harness, monkeypatch: pytest.M
 
     first, last = [message.members for message in harness.session._outbox]
     assert [(part.whole, part.more, [row.name for row in part.members]) for part in (first, last)] == [
-        (True, True, ["w/0"]),
-        (False, False, ["w/1"]),
+        (True, True, ["w0"]),
+        (False, False, ["w1"]),
     ]
 
 
@@ -166,7 +168,7 @@ def test_forgotten_workers_are_no_longer_sent(harness: Harness):
     ((whole, rows),) = harness.updates()
 
     assert whole
-    assert set(rows) == {"w/0", "w/1"}
+    assert set(rows) == {"w0", "w1"}
 
 
 def test_a_job_master_that_does_not_run_gets_no_updates_and_its_reports_are_ignored(harness: Harness):
@@ -185,7 +187,7 @@ def test_only_valid_metrics_of_running_attempts_are_shown(harness: Harness):
     labeled = [pb.Sample(name="n", labels=labels) for labels in ({"a b": "c"}, {"__name__": "up"}, {"a": "x" * 201})]
     harness.report(1, {}, good, bad, *labeled, pb.Sample(name="n", kind="untold"))
 
-    assert list(harness.tracker.samples()) == [("j", "w/1", good)]
+    assert list(harness.tracker.samples()) == [("j", "w1", good)]
     harness.apply_event("succeeded", 1)
     harness.apply_event("succeeded", 0)
     assert list(harness.tracker.samples()) == []
@@ -194,7 +196,7 @@ def test_only_valid_metrics_of_running_attempts_are_shown(harness: Harness):
 def test_invalid_reports_and_those_of_other_executors_are_ignored(harness: Harness):
     other_session = Session("uid-x", 1, 7)
     harness.tracker.take_report(other_session, pb.Report(placement=harness.worker.id, index=0, status=b"\x80"))
-    harness.report(5, {"n": 1})
+    harness.tracker.take_report(harness.session, pb.Report(placement=harness.worker.id, index=5, status=b"\x80"))
     for status in (b"\xa1\xff", b"\x91" * 16_000 + b"\xc0"):
         harness.tracker.take_report(harness.session, pb.Report(placement=harness.worker.id, index=0, status=status))
     harness.report(0, {"n": "x" * 20_000})

@@ -65,10 +65,9 @@ def cluster() -> Cluster:
         return found[0]
 
     place(MASTER_GROUP, 0, 1, a)
-    for name, items in (("many", b"\x93\x80\x80\x80"), ("one", b"\x91\x80")):
-        count = items[0] & 0x0F  # a msgpack array of empty configs
-        cluster.apply(StartWorkers(job.uid, 1, GroupSpec(name, Framework("t", "w"), count, (items,))))
-    place("many", 0, 3, b)
+    for name in ("placed", "one"):
+        cluster.apply(StartWorkers(job.uid, 1, GroupSpec(name, Framework("t", "w"), 1, (b"\x91\x80",))))
+    place("placed", 0, 1, b)
     return cluster
 
 
@@ -113,8 +112,8 @@ async def ask(
         ("workers", "a:1", "", "/workers"),
         ("master/tasks/1", "a:1", "", "/tasks/1"),
         ("master", "a:1", "", "/"),
-        ("workers/many/2/show/all", "b:1", "many/2", "/show/all"),
-        ("workers/many/0", "b:1", "many/0", "/"),
+        ("workers/placed/show/all", "b:1", "placed", "/show/all"),
+        ("workers/placed", "b:1", "placed", "/"),
     ],
 )
 async def test_a_path_selects_its_member(cluster: Cluster, path: str, address: str, to: str, below: str):
@@ -134,8 +133,6 @@ async def test_a_path_selects_its_member(cluster: Cluster, path: str, address: s
         ("j", "workers/unknown/x", 404, "worker unknown of job j not found"),
         ("j", "tasks/1", 404, "the job master serves /api/v1/jobs/j/master/tasks/1"),
         ("j", "workers/master/x", 404, "worker master of job j not found"),
-        ("j", "workers/many/3/x", 404, "worker many/3 of job j not found; the group has 3 workers"),
-        ("j", "workers/many/x", 404, "worker many/x of job j not found; the group has 3 workers"),
         ("j", "workers/one/x", 503, "worker one of job j is not running"),
     ],
 )

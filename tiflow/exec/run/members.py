@@ -37,21 +37,19 @@ from tiflow.framework.port import (
     Response,
     WorkerRow,
     metric_error,
-    name_of,
-    place_of,
 )
 from tiflow.framework.types import preset_entries
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.status import from_rpc_error
-from tiflow.spec.model import TASKS_PER_JOB_MAX, Framework
+from tiflow.spec.model import MASTER_GROUP, Framework
 
 DELIVER_S = 30.0  #: time that another member gets to handle messages or a request
 KEYS_PAGE = 1_000
 TABLES_MAX = 1_000  #: worker tables, for job masters that were placed here and have not started
 
-Key: TypeAlias = tuple[int, str, int]  #: job uid, group, index
+Key: TypeAlias = tuple[int, str]  #: job uid, group of the member
 
 log = structlog.get_logger()
 
@@ -73,8 +71,7 @@ class MemberProcess(ProgramProcess):
 
     @property
     def key(self) -> Key:
-        assignment = self.run.assignment
-        return assignment.job_uid, assignment.group, self.run.start
+        return self.run.assignment.job_uid, self.run.assignment.group
 
     @property
     def work(self) -> Framework:
@@ -84,8 +81,7 @@ class MemberProcess(ProgramProcess):
 
     @property
     def name(self) -> str:
-        assignment = self.run.assignment
-        return name_of(assignment.group, self.run.start, assignment.spec.count)
+        return MASTER if self.is_master else self.run.assignment.group
 
     @property
     def is_master(self) -> bool:
@@ -320,8 +316,7 @@ class Members:
             case member_protocol.StartWorker(worker, number) if member.is_master:
                 await self._masters.call(api.StartWorkers(uid, attempt, worker, number, number))
             case member_protocol.StopWorker(name, number, remove) if member.is_master:
-                group, every = place_of(name)[0], (0, TASKS_PER_JOB_MAX)
-                await self._masters.call(api.StopWorkers(uid, attempt, group, *every, remove, number, number))
+                await self._masters.call(api.StopWorkers(uid, attempt, name or MASTER_GROUP, remove, number, number))
             case member_protocol.Get(key):
                 found = await self._masters.call(api.GetCheckpoint(holder=_holder(member), key=key))
                 return found.value if found is not None else None
@@ -388,8 +383,7 @@ class Members:
     async def _find(self, member: MemberProcess, key: Key) -> tuple[str, bytes]:
         """Return the address of a member's executor, and a ticket. Raises NotFound if the member has ended or does
         not exist, Unavailable if it is waiting for an executor."""
-        _, group, index = key
-        return await self._masters.call(api.FindMember(_holder(member), group, index))
+        return await self._masters.call(api.FindMember(_holder(member), key[1]))
 
     # ---- requests of other executors and of masters to members here
 
@@ -410,11 +404,7 @@ class Members:
         return pb.AskMemberReply(status=response.status, headers=response.headers, body=response.body)
 
     def _link_of(self, job_uid: int, name: str) -> Link:
-        try:
-            group, index = place_of(name)
-        except ValueError as error:
-            raise InvalidArgument(f"to: {error}") from None
-        member = self._here.get((job_uid, group, index))
+        member = self._here.get((job_uid, name or MASTER_GROUP))
         if member is None or member.link is None:
             whom = f"worker {name}" if name else "the job master"
             raise Unavailable(f"{whom} of the job with uid {job_uid} is not running on this executor")
@@ -438,10 +428,7 @@ def response_of(reply: pb.AskMemberReply) -> Response:
 
 
 def _key(member: MemberProcess, name: str) -> Key:
-    try:
-        return (member.run.assignment.job_uid, *place_of(name))
-    except ValueError as error:
-        raise InvalidArgument(str(error)) from None
+    return member.run.assignment.job_uid, name or MASTER_GROUP
 
 
 def _holder(member: MemberProcess) -> api.CheckpointOwner:

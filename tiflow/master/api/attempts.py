@@ -11,7 +11,7 @@ from msgspec import msgpack
 
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_turn
-from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.context import Context
 from tiflow.master.views import attempts as views
@@ -22,6 +22,7 @@ from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
+from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commit import State
@@ -112,10 +113,8 @@ class AttemptService:
         return MemberReply(reply.status or 200, reply.body)
 
     async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
-        state, name = await self._context.read(), request.name
-        if name not in state.names and all(state.executors[uid].name != name for uid in state.dead):
-            raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
-        placements = list(state.placements_on(state.names[name])) if name in state.names else []
+        state = await self._context.read()
+        placements = list(state.placements_on(find_executor(state, request.name).uid))
         placements = [one for one in placements if caller.principal.sees(state.jobs[one.job_id].spec.project)]
 
         def tasks() -> Iterator[PlacedTask]:

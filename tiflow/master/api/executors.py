@@ -3,12 +3,12 @@
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.errors import NotFound
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.views.jobs import executor_info
 from tiflow.rpc import api
+from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state.commands import (
     DrainExecutor,
     UndrainExecutor,
@@ -55,16 +55,12 @@ class ExecutorService:
 
     async def _order(self, command: DrainExecutor | UndrainExecutor) -> ExecutorInfo:
         """Apply a command to an executor. Return the executor that has the name now, or had it last."""
-        leader, name = self._context.leader, command.name
+        leader = self._context.leader
         await self._proposer.propose(command)
         leader.wake()
         state = self._context.state
-        uid = state.names.get(name) or next(
-            (uid for uid in reversed(state.executors) if state.executors[uid].name == name), None
-        )
-        if uid is None:
-            raise NotFound(f"executor {name} not found; `tiflow executor list` lists the executors")
-        info = executor_info(state, state.executors[uid], leader.sessions.get(uid), self._proposer.now_ms())
+        executor = find_executor(state, command.name)
+        info = executor_info(state, executor, leader.sessions.get(executor.uid), self._proposer.now_ms())
         return _with_blobs(info, leader)
 
 

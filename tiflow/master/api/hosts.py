@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -20,6 +20,7 @@ from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
 from tiflow.rpc.options import channel_options
 from tiflow.rpc.status import from_rpc_error
+from tiflow.sched.apply.executors import find_executor
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.tls import Tls, open_aio_channel
@@ -72,13 +73,12 @@ class HostService:
         return await asyncio.gather(*(ask(state.executors[state.names[name]]) for name in names))
 
     async def report_executor(self, request: api.ReportExecutor, caller: Caller) -> HostInfo:
-        state, name = self._machine.state, request.name
-        if name in state.names:
-            return await self._ask_executor(state.executors[state.names[name]], in_full=True)
-        for gone in (state.executors[uid] for uid in reversed(state.executors)):
-            if gone.name == name:
-                raise FailedPrecondition(f"executor {name} is gone; read the log on its machine, {gone.address}")
-        raise NotFound(f"executor {name[:128]} not found; `tiflow executor list` lists the executors")
+        executor = find_executor(self._machine.state, request.name)
+        if not executor.alive:
+            raise FailedPrecondition(
+                f"executor {executor.name} is gone; read the log on its machine, {executor.address}"
+            )
+        return await self._ask_executor(executor, in_full=True)
 
     async def _own(self) -> HostInfo:
         fsync_s = self._raft.fsync_seconds.percentile(99)

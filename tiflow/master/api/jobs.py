@@ -25,12 +25,12 @@ from tiflow.master.leader.steps import step_page
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure, open_steps
-from tiflow.master.views.schedules import find_schedule
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, new_groups, runs_again
+from tiflow.sched.apply.schedules import find_schedule
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task

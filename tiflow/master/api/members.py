@@ -24,7 +24,7 @@ from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers, Subm
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.quota import Level, shortage
 from tiflow.security.principal import Caller
-from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP, TASKS_PER_JOB_MAX
+from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP
 from tiflow.spec.names import shown
 from tiflow.spec.steps import Need
 from tiflow.spec.update import changed_keys, check_same_type, master_of
@@ -71,7 +71,7 @@ class MemberService:
             raise FailedPrecondition(f"{member} of job {job.id} has ended and cannot be restarted")
         running = [row for row in state.placements_of(job.uid) if member in ("", row.group) and not job.closed]
         info = await self._jobs.retry(state, job, request, caller)
-        leader.dispatcher.restart(running, 0, TASKS_PER_JOB_MAX, RESTARTED)
+        leader.dispatcher.restart(running, RESTARTED)
         return info
 
     async def continue_job(self, request: api.ContinueJob, caller: Caller) -> JobInfo:
@@ -185,9 +185,7 @@ class MemberService:
 
     async def stop_workers(self, request: api.StopWorkers, caller: Caller) -> None:
         leader = self._context.leader
-        command = StopWorkers(
-            request.uid, request.attempt, request.group, request.start, request.stop, request.forget
-        )
+        command = StopWorkers(request.uid, request.attempt, request.group, 0, 1, request.forget)
         gone = await self._proposer.propose(AskOnce(request.number, request.settled, command))
         leader.dispatcher.revoke_tasks(request.uid, request.group)
         if gone and request.forget:

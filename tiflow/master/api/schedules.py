@@ -11,9 +11,9 @@ from tiflow.errors import FailedPrecondition, Unavailable
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_defaults import with_retry_policy
-from tiflow.master.views.schedules import find_schedule, orphaned_runs, schedule_info
+from tiflow.master.views.schedules import orphaned_runs, schedule_info
 from tiflow.rpc import api
-from tiflow.sched.apply.schedules import put_schedule
+from tiflow.sched.apply.schedules import find_schedule, put_schedule
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     PauseSchedule,

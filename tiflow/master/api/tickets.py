@@ -2,14 +2,14 @@
 
 import asyncio
 
-from tiflow.framework.port import MASTER, name_of
+from tiflow.errors import NotFound, Unavailable
 from tiflow.master.api.outputs import find_outputs, reruns
 from tiflow.master.context import Context
 from tiflow.master.sessions.tickets import ticket_for
-from tiflow.master.views.tasks import list_tasks
+from tiflow.master.views.jobs import check_task
 from tiflow.rpc import api
-from tiflow.rpc.executor_calls import address_of
 from tiflow.security.principal import Caller
+from tiflow.spec.model import MASTER_GROUP
 
 
 class TicketService:
@@ -36,13 +36,16 @@ class TicketService:
     async def find_member(self, request: api.FindMember, caller: Caller) -> tuple[str, bytes]:
         holder = request.holder
         state, job = await self._context.find(await self._context.read(), holder.job_id, holder.uid)
-        tasks = await list_tasks(state, job, api.ListTasks(job.id, request.group, request.index, 1), state.executors)
-        address = address_of(request.group, tasks)
-        group, _, index = holder.name.partition("/")
-        own = state.groups.get((job.uid, group))
-        sender = name_of(group, int(index), own.count) if own and index.isdecimal() else MASTER
-        executor = state.names.get(tasks[0].executor, "")
-        return address, self._sign(executor, job.uid, caller, (sender, holder.attempt))
+        check_task(state, job, request.group, 0)
+        member = "the job master" if request.group == MASTER_GROUP else f"worker {request.group}"
+        if state.groups[job.uid, request.group].ended:
+            raise NotFound(f"{member} has ended")
+        sender = holder.name.partition("/")[0]
+        for placement in state.placements_of(job.uid):
+            if placement.group == request.group:
+                ticket = self._sign(placement.executor, job.uid, caller, (sender, holder.attempt))
+                return state.executors[placement.executor].address, ticket
+        raise Unavailable(f"{member} is waiting: it has no executor")
 
     def for_blobs(self, executor: str, project: str, caller: Caller) -> bytes:
         return self._sign(executor, 0, caller, project=project)

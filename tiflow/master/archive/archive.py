@@ -37,7 +37,9 @@ PRUNE_PAUSE_S = 0.005  #: between two commands, while more jobs are due
 EXPIRE_INTERVAL_S = 5.0
 EXPIRE_PAUSE_S = 0.05
 EXPIRE_MAX = 200  #: jobs per command
-BEHIND_MAX = 1_000  #: changes that may wait for the disk of the leader
+#: Changes that may wait for the disk of the leader. Every read of the archive waits for them, too.
+BEHIND_MAX = 200
+BEHIND_PAUSE_S = 0.02  #: between two checks whether the disk has caught up
 PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
 #: Recently read jobs with this many result rows or bytes in memory are cached, because a reader sends many requests.
 CACHED_ROWS_MIN, CACHED_BYTES_MIN, CACHED_JOBS_MAX, CACHED_S = 1_000, 100_000, 4, 30.0
@@ -301,6 +303,8 @@ class Archive:
                 continue
             if pruned:
                 pause_s = PRUNE_PAUSE_S if pruned == PRUNE_MAX else PRUNE_INTERVAL_S / 10
+            elif self._copy.behind > BEHIND_MAX and not self._copy.error:
+                pause_s = BEHIND_PAUSE_S
 
     async def prune_once(self) -> int:
         """Archive the next jobs that are due, and return their number. Raises TiflowError."""

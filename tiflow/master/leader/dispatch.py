@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import structlog
 from msgspec import msgpack
@@ -164,10 +164,7 @@ class Dispatcher:
         for placement in self._machine.state.placements_of(uid):
             by_executor.setdefault(placement.executor, []).append(placement.id)
         for executor, placements in by_executor.items():
-            if session := self._sessions.get(executor):
-                session.send(
-                    pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, placements=sorted(placements)))
-                )
+            self._send_revoke(executor, placements=sorted(placements))
 
     def _interrupt_members(self) -> None:
         """Stop the members of paused jobs and outdated job masters, which do not end by themselves."""
@@ -180,19 +177,20 @@ class Dispatcher:
                 if not (reason := interruption(job, placement)):
                     continue
                 interrupted.add(placement.id)
-                if placement.id not in self._interrupted and (session := self._sessions.get(placement.executor)):
-                    revoke = pb.Revoke(term=self._term.number, placements=[placement.id], reason=reason)
-                    session.send(pb.LeaderMessage(revoke=revoke))
+                if placement.id not in self._interrupted:
+                    self._send_revoke(placement.executor, placements=[placement.id], reason=reason)
         self._interrupted = interrupted
 
-    def restart(self, placements: Iterable[Placement], start: int, stop: int, reason: str) -> None:
-        """Tell executors to stop the members [start, stop) of these placements, which then start again. If the
-        message or this leader is lost, they continue; a user can repeat the command."""
+    def restart(self, placements: Iterable[Placement], reason: str) -> None:
+        """Tell executors to stop these members, which then start again. If the message or this leader is lost, they
+        continue; a user can repeat the command."""
         for placement in placements:
-            chosen = pb.TaskRange(start=max(start, placement.start), stop=min(stop, placement.stop))
-            if chosen.start < chosen.stop and (session := self._sessions.get(placement.executor)):
-                tasks = [pb.RevokedTasks(placement=placement.id, ranges=[chosen])]
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks, reason=reason)))
+            tasks = pb.RevokedTasks(placement=placement.id, ranges=[pb.TaskRange(start=0, stop=1)])
+            self._send_revoke(placement.executor, tasks=[tasks], reason=reason)
+
+    def _send_revoke(self, executor: str, **fields: Any) -> None:
+        if session := self._sessions.get(executor):
+            session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, **fields)))
 
     def _recall(self, now_ms: int) -> None:
         """Tell drained executors to stop tasks that are placed elsewhere, with a grace period. The executors report
@@ -200,19 +198,16 @@ class Dispatcher:
         recalled_now = recalled(self._machine.state, now_ms)
         for uid, ids in recalled_now.items():
             placements = [id for id in ids if id not in self._recalled]
-            if placements and (session := self._sessions.get(uid)):
-                revoke = pb.Revoke(term=self._term.number, placements=placements, reason=DRAINED)
-                session.send(pb.LeaderMessage(revoke=revoke))
+            if placements and uid in self._sessions:
+                self._send_revoke(uid, placements=placements, reason=DRAINED)
                 log.info("placements_recalled", executor_uid=uid, placements=len(placements))
         self._recalled = {id for ids in recalled_now.values() for id in ids}
 
     def revoke_tasks(self, uid: int, group: str) -> None:
         """Tell executors which tasks of a group were revoked. Later sessions receive this when they open."""
         for placement in self._machine.state.placements_of(uid):
-            session = self._sessions.get(placement.executor)
-            if placement.group == group and placement.revoked and session is not None:
-                tasks = [revoked_tasks(placement)]
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks)))
+            if placement.group == group and placement.revoked:
+                self._send_revoke(placement.executor, tasks=[revoked_tasks(placement)])
 
     def send_blocked(self, session: Session) -> None:
         """Send an executor the list of its blocked tasks, so that it runs as many additional ones."""

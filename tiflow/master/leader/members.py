@@ -22,7 +22,6 @@ from tiflow.framework.port import (
     SAMPLES_MAX,
     STATUS_BYTES_MAX,
     metric_error,
-    name_of,
 )
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
@@ -31,6 +30,7 @@ from tiflow.sched.query.members import WorkerTask, members
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Placement
+from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.items import is_value
 from tiflow.spec.model import ERROR_CHARS_MAX
 from tiflow.views.job_status import JobStatus
@@ -39,8 +39,6 @@ from tiflow.views.records import Explanation, MemberInfo, decode_status
 UPDATE_INTERVAL_S = 0.02  #: minimum time between two updates of a job master, in seconds
 PART_BYTES_MAX = 4 << 20  #: maximum size of the rows in one message
 REPORTS_MAX = 100_000  #: members whose reports are kept; the oldest are dropped first
-
-Key = tuple[int, str, int]  #: job uid, group, index
 
 
 class _Reported(Struct):
@@ -79,7 +77,7 @@ class MemberTracker:
         self._term = term
         self._machine = machine
         self._sessions = sessions
-        self._reported: dict[Key, _Reported] = {}
+        self._reported: dict[GroupKey, _Reported] = {}
         self._versions: dict[int, int] = {}  #: number of reports by job uid
         self._sent: dict[int, _Sent] = {}  #: by job uid
         self._changed = asyncio.Event()
@@ -112,7 +110,7 @@ class MemberTracker:
             or (report.status and not is_value(report.status))
         ):
             return  # the attempt has ended, or the report is invalid
-        reported = self._entry((placement.uid, placement.group, report.index))
+        reported = self._entry((placement.uid, placement.group))
         reported.placement, reported.stuck = placement.id, report.stuck[:ERROR_CHARS_MAX]
         if report.status:
             reported.status, reported.status_at_s = report.status, time.monotonic() - report.status_age_ms / 1_000
@@ -124,17 +122,16 @@ class MemberTracker:
         for event in events:
             placement = state.placements.get(event.placement) if event.kind in _ENDS else None
             if placement is not None and placement.uid in state.framework:
-                for index in range(max(event.start, placement.start), min(event.stop, placement.stop)):
-                    reported = self._entry((placement.uid, placement.group, index))
-                    reported.ended = (placement.attempt, _ENDS[event.kind])
-                    if event.kind == "failed":
-                        reported.error = event.error
+                reported = self._entry((placement.uid, placement.group))
+                reported.ended = (placement.attempt, _ENDS[event.kind])
+                if event.kind == "failed":
+                    reported.error = event.error
 
     def forget(self, uid: int, group: str) -> None:
         """Drop the reports of a worker that was removed, so that a new one of that name does not inherit them."""
-        self._reported.pop((uid, group, 0), None)
+        self._reported.pop((uid, group), None)
 
-    def _entry(self, key: Key) -> _Reported:
+    def _entry(self, key: GroupKey) -> _Reported:
         reported = self._reported.pop(key, None) or _Reported()
         self._reported[key] = reported
         if len(self._reported) > REPORTS_MAX:
@@ -149,11 +146,11 @@ class MemberTracker:
         """Return the status of all members of a job, for display. The job may be archived."""
         found = []
         for member in members(state, job):
-            reported = self._reported.get((job.uid, member.group, member.index), _Reported())
+            reported = self._reported.get((job.uid, member.group), _Reported())
             stuck = reported.stuck if reported.placement in state.placements else ""
             found.append(
                 MemberInfo(
-                    name=name_of(member.group, member.index, member.count) or MASTER_GROUP,
+                    name=member.group,
                     state="stuck" if stuck else member.state,
                     attempt=member.attempt,
                     executor=_executor_name(state, member),
@@ -166,7 +163,7 @@ class MemberTracker:
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Yield what the running job master of a job says that it waits for."""
-        reported = self._reported.get((uid, MASTER_GROUP, 0))
+        reported = self._reported.get((uid, MASTER_GROUP))
         if reported is not None and reported.placement in self._machine.state.placements:
             for text in JobStatus.parse(decode_status(reported.status)).waiting:
                 yield Explanation(
@@ -186,12 +183,11 @@ class MemberTracker:
     def samples(self) -> Iterator[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running attempts. The state may change meanwhile."""
         state = self._machine.state
-        for (uid, group, index), reported in self._reported.copy().items():
-            placement = state.placements.get(reported.placement)
-            if reported.samples and placement is not None and placement.has(index):
-                job, name = state.job_ids[uid], name_of(group, index, state.groups[uid, group].count)
+        for (uid, group), reported in self._reported.copy().items():
+            if reported.placement in state.placements:
+                job_id = state.job_ids[uid]
                 for sample in reported.samples:
-                    yield job, name or MASTER_GROUP, sample
+                    yield job_id, group, sample
 
     def _send_updates(self) -> Iterator[tuple[int, Exception | None]]:
         """Send changes to one job master after the other, and yield the uid of its job and the error, if any. The
@@ -250,9 +246,9 @@ class MemberTracker:
         for member in members(state, job):
             if member.group == MASTER_GROUP:
                 continue
-            reported = self._reported.get((job.uid, member.group, member.index), _Reported())
+            reported = self._reported.get((job.uid, member.group), _Reported())
             yield pb.Member(
-                name=name_of(member.group, member.index, member.count),
+                name=member.group,
                 kind=member.kind,
                 state=member.state,
                 attempt=member.attempt,

@@ -74,7 +74,7 @@ class Rebalancing:
 
     async def _move(self, placement: Placement) -> None:
         log.info("worker_moved", job=placement.job_id, worker=placement.group)
-        self._dispatcher.restart([placement], placement.start, placement.stop, MOVED)
+        self._dispatcher.restart([placement], MOVED)
         for _ in range(STOP_ROUNDS_MAX):
             if placement.id not in self._machine.state.placements:
                 return

@@ -1,10 +1,9 @@
-"""Finds schedules in the state, and converts them to the values that clients see."""
+"""Converts schedules to the values that clients see."""
 
 from collections.abc import Iterable
 from itertools import chain
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.errors import NotFound
 from tiflow.sched.apply.schedules import runs_of
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JOB_TERMINAL, ArchivedJob, JobState, Schedule
@@ -45,14 +44,6 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         function=getattr(schedule.spec.groups[0].work, "function", "") if schedule.spec.durable else "",
         version=schedule.spec.labels.get("version", "") if schedule.spec.durable else "",
     )
-
-
-def find_schedule(state: State, name: str) -> Schedule:
-    """Return the schedule. Raises NotFound."""
-    schedule = state.schedules.get(name)
-    if schedule is None:
-        raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
-    return schedule
 
 
 async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:

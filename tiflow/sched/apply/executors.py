@@ -81,7 +81,7 @@ def expire_executor(draft: Draft, command: ExpireExecutor) -> int:
 def drain_executor(draft: Draft, command: DrainExecutor) -> Drain:
     """Drain an executor. Return the drain, new or updated."""
     state = draft.state
-    _check_known(state, command.name)
+    find_executor(state, command.name)
     old = state.drains.get(command.name)
     if old is None and len(state.drains) >= state.limits.drains_max:
         raise ResourceExhausted(
@@ -97,7 +97,7 @@ def drain_executor(draft: Draft, command: DrainExecutor) -> Drain:
 
 def undrain_executor(draft: Draft, command: UndrainExecutor) -> None:
     if command.name not in draft.state.drains:
-        _check_known(draft.state, command.name)
+        find_executor(draft.state, command.name)
     draft.drains[command.name] = None
 
 
@@ -111,9 +111,14 @@ def set_hold(draft: Draft, command: SetHold) -> None:
         draft.hold = replace(old, left_ms=min(old.left_ms, command.left_ms)) if command.left_ms else None
 
 
-def _check_known(state: Tables, name: str) -> None:
-    if name not in state.names and all(state.executors[uid].name != name for uid in state.dead):
-        raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
+def find_executor(state: Tables, name: str) -> Executor:
+    """Return the executor that has this name now, or had it last. Raises NotFound."""
+    if name in state.names:
+        return state.executors[state.names[name]]
+    for uid in reversed(state.dead):
+        if state.executors[uid].name == name:
+            return state.executors[uid]
+    raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
 
 
 def _lose_all(draft: Draft, executor: Executor, reason: str) -> None:

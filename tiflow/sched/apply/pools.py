@@ -105,7 +105,7 @@ def revoked_ranges(state: Tables, key: GroupKey, start: int, stop: int) -> tuple
     group = state.groups.get(key)
     named = _by_chunk(start, min(stop, group.count if group else 0))
     found = {chunk: bits & ended.revoked for chunk, bits in named if (ended := state.ended.get((*key, chunk)))}
-    return tuple(_joined(found)) if any(found.values()) else ()
+    return _joined(found)
 
 
 def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -> tuple[tuple[int, int], ...]:
@@ -126,7 +126,7 @@ def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -
     count = sum(bits.bit_count() for bits in waiting.values())
     draft.groups[key] = replace(group, revoked=group.revoked + count)
     draft.touched[group.uid] = None
-    ranges = tuple(_joined(waiting))
+    ranges = _joined(waiting)
     draft.log_attempts(group.uid, ranges, ("canceled", group.name, 0, "", "", False))
     return ranges
 
@@ -161,18 +161,9 @@ def _by_chunk(start: int, stop: int) -> Iterator[tuple[int, int]]:
         start += count
 
 
-def _joined(waiting: Mapping[int, int]) -> Iterator[tuple[int, int]]:
-    """Yield the ranges of tasks in bit sets per chunk, in order."""
-    pending = (0, 0)
-    for chunk, bits in waiting.items():
-        for start, stop in runs(bits, chunk * CHUNK_TASKS):
-            if start == pending[1]:
-                pending = (pending[0], stop)
-            else:
-                if pending[1]:
-                    yield pending
-                pending = (start, stop)
-    yield pending
+def _joined(tasks: Mapping[int, int]) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of tasks in bit sets per chunk, in order."""
+    return tuple(bitsets.merged(run for chunk, bits in tasks.items() for run in runs(bits, chunk * CHUNK_TASKS)))
 
 
 def _revoke_running(draft: Draft, key: GroupKey, start: int, stop: int) -> None:

@@ -77,7 +77,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
 
 def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: RetryTasks) -> Job:
     """Let the selected members of a running job that wait after a failure start now, as after their first failure."""
-    ranges = _merged(command.tasks)
+    ranges = bitsets.merged(command.tasks)
     for group in groups:
         if command.group not in ("", group.name):
             continue
@@ -135,7 +135,7 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
     `without_stopped`: tasks that were canceled before the job ended remain canceled, too."""
     key, now_ms = (group.uid, group.name), draft.state.now_ms
     failed = canceled = 0
-    ranges = _merged(ranges)
+    ranges = bitsets.merged(ranges)  # so that each chunk only reads its own ranges
     for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
         first = chunk * CHUNK_TASKS
         ended = draft.chunk((*key, chunk))
@@ -148,17 +148,6 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
         for start, stop in runs(again & _bits(((0, group.cursor),), first), first):
             draft.retries[(*key, start)] = Retry(start, group.attempts + 1, now_ms, stop=stop)
     return replace(group, closed=False, held=False, was_skipped=False, failed=failed, revoked=canceled)
-
-
-def _merged(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return the same tasks as sorted ranges that do not overlap, so that each chunk only reads its own ranges."""
-    merged: list[tuple[int, int]] = []
-    for start, stop in sorted(ranges):
-        if merged and start <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(merged[-1][1], stop))
-        else:
-            merged.append((start, stop))
-    return merged
 
 
 def _bits(ranges: Sequence[tuple[int, int]], first: int) -> int:

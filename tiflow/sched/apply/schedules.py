@@ -10,6 +10,7 @@ from tiflow.errors import AlreadyExists, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
 from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
 from tiflow.sched.apply.projects import check_not_deleted
+from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     FireSchedule,
@@ -81,12 +82,12 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
 
 
 def delete_schedule(draft: Draft, command: DeleteSchedule) -> None:
-    draft.schedules[_find(draft.state, command.name).name] = None
+    draft.schedules[find_schedule(draft.state, command.name).name] = None
 
 
 def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:
     """Pause or resume a schedule, and return it."""
-    schedule = _find(draft.state, command.name)
+    schedule = find_schedule(draft.state, command.name)
     if schedule.paused is not command.paused:
         schedule = replace(schedule, paused=command.paused, next_at_ms=first_unhandled(schedule, command.next_at_ms))
         draft.schedules[schedule.name] = schedule
@@ -95,7 +96,7 @@ def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:
 
 def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
     """Start a run of a schedule now. Return its job."""
-    state, schedule = draft.state, _find(draft.state, command.name)
+    state, schedule = draft.state, find_schedule(draft.state, command.name)
     spec = spec_of_run(schedule, command)
     known = state.jobs.get(command.job_id)
     if known is None and len(active_runs(state, schedule)) >= state.limits.schedule_runs_max:
@@ -153,12 +154,7 @@ def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
 
 def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Millis, Millis], ...]:
     new = [(command.at_ms, command.next_at_ms or command.at_ms + 1)] if command.job_id else []
-    periods: list[tuple[Millis, Millis]] = []
-    for start_ms, stop_ms in sorted([*schedule.handled_ms, *new]):
-        if periods and start_ms <= periods[-1][1]:
-            periods[-1] = (periods[-1][0], max(periods[-1][1], stop_ms))
-        else:
-            periods.append((start_ms, stop_ms))
+    periods = merged([*schedule.handled_ms, *new])
     if len(periods) > PERIODS_MAX:  # the oldest gap can no longer run
         periods[:2] = [(periods[0][0], periods[1][1])]
     return tuple(periods)
@@ -244,7 +240,8 @@ def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
     return replace(schedule, runs=(*listed, job.uid), archived_runs=archived)
 
 
-def _find(state: Tables, name: str) -> Schedule:
+def find_schedule(state: Tables, name: str) -> Schedule:
+    """Return a schedule. Raises NotFound."""
     schedule = state.schedules.get(name)
     if schedule is None:
         raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")

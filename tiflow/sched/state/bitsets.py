@@ -1,6 +1,6 @@
 """Sets of tasks as integers. Bit i stands for the i-th task of a range, such as a placement or a chunk of a group."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 
 def mask(start: int, stop: int, first: int = 0) -> int:
@@ -27,6 +27,17 @@ def runs(bits: int, start: int) -> Iterator[tuple[int, int]]:
         yield start, start + length
         bits >>= length
         start += length
+
+
+def merged(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return the same numbers as sorted ranges [start, stop) that neither overlap nor touch."""
+    found: list[tuple[int, int]] = []
+    for start, stop in sorted(ranges):
+        if found and start <= found[-1][1]:
+            found[-1] = (found[-1][0], max(found[-1][1], stop))
+        else:
+            found.append((start, stop))
+    return found
 
 
 def to_bytes(bits: int) -> bytes:
