@@ -1,5 +1,6 @@
 """Only the tasks of its project can read a secret, and the audit log says who has done what."""
 
+import atexit
 import json
 import os
 import re
@@ -81,6 +82,23 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
     eventually(
         lambda: not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
     )
+
+
+@pytest.mark.tier(2)
+def test_an_idle_worker_process_exits_when_its_secret_is_changed_or_deleted(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    changed, deleted = tmp_path / "changed", tmp_path / "deleted"
+    for marker in (changed, deleted):
+        client.secrets.put(f"default/{marker.name}", "the old value")
+        secrets = {"KEY": f"default/{marker.name}"}
+        start(client, lambda path: bool(atexit.register(os.mkdir, path)), str(marker), secrets=secrets).result()
+
+    client.secrets.put("default/changed", "the new value")
+    eventually(changed.exists)
+    assert not deleted.exists()
+    client.secrets.delete("default/deleted")
+    eventually(deleted.exists)
+    client.secrets.delete("default/changed")
 
 
 def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cluster):

@@ -6,7 +6,6 @@ requests to the leader through the socket, and read the replies.
 """
 
 import faulthandler
-import importlib
 import logging
 import mmap
 import os
@@ -35,7 +34,7 @@ from tiflow.exec.worker.streams import Streams
 from tiflow.python import running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
-from tiflow.spec.failures import CannotRun, cut, is_retried, traceback_of
+from tiflow.spec.failures import CannotRun, cut, is_retried
 from tiflow.spec.keys import item_key
 from tiflow.spec.model import (
     DURABLE_INLINE_BYTES_MAX,
@@ -74,7 +73,8 @@ NO_ROOM = 12  #: number of the last batch whose durable result has had to wait f
 RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
-WORDS = 16
+THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
+WORDS = 17
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
@@ -88,7 +88,6 @@ class Settings(Struct, frozen=True):
     log_bytes_max: int
     result_bytes_max: int
     env: dict[str, str] = {}
-    preload: tuple[str, ...] = ()
     tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
     growth_bytes_max: int = 0  #: growth of resident memory since the first batch that causes recycling; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
@@ -97,11 +96,6 @@ class Settings(Struct, frozen=True):
     work_dir: str = ""  #: own directory of the process, which is empty when a task starts
     cgroup: str = ""  #: cgroup that the process may create to limit its memory
     lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
-
-    def of(self, token: str, box: str, cgroup: str, lent: tuple[int, ...], *, preloads: bool = True) -> "Settings":
-        """Return the settings of a single process."""
-        preload = self.preload if preloads else ()
-        return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent, preload=preload)
 
     def result_writer(self, box: str) -> ResultWriter:
         return ResultWriter(box, self.result_bytes_max, self.results_url)
@@ -151,7 +145,6 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
     worker = Worker(fd, memory, settings)
     _log_at_info()
-    worker.preload()
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
     if not waiting.poll(0):
@@ -196,7 +189,8 @@ class Worker:
         self._variables: dict[str, str] = {}  #: of the last batch
         self._children: set[int] | None = None  #: processes that `setup` and the first imports have started
         self._mask: Callable[[str], str] = str  #: hides the secrets of the last batch
-        self._has_left_threads = False
+        self._has_unjoined_threads = False  #: whether a task has left threads that are not daemons
+        self._left_threads: set[threading.Thread] = set()  #: all threads that tasks have left running
         self._leaving: threading.Timer | None = None  #: ends the process if the function does not unwind
         self._left = End(None, 0)  #: the End of a task that is leaving
         self.is_leaving = False  #: see `running.Process`
@@ -265,6 +259,11 @@ class Worker:
         """See `running.Process`."""
         self._words[STEP] = number
 
+    def is_success(self, error: SystemExit) -> bool:
+        """See `running.Process`."""
+        self.stopped = self._words[STOP] >= self._number  # the task's own handler of SIGTERM may exit
+        return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
+
     def retire(self) -> None:
         """See `running.Process`."""
         self._functions.is_reusable = False
@@ -300,14 +299,6 @@ class Worker:
         finally:
             os._exit(0)
 
-    def preload(self) -> None:
-        """Import the configured modules. Errors are logged in workers.log."""
-        for name in self._settings.preload:
-            try:
-                importlib.import_module(name)
-            except BaseException as error:  # noqa: BLE001  a module may raise anything
-                os.write(2, f"tiflow: worker.preload: {name}\n{traceback_of(error)}".encode())
-
     def run(self, batch: Batch) -> None:
         """Run the tasks of a batch in order, until the agent skips the rest."""
         words, memory, streams = self._words, self._memory, self._streams
@@ -323,6 +314,8 @@ class Worker:
         for count, index in enumerate(range(batch.start, last + 1), 1):
             if not self._is_reusable():
                 break  # a new process runs the rest
+            if self._left_threads:
+                self._check_left_threads()
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
@@ -364,10 +357,15 @@ class Worker:
         self._tasks += batch.stop - batch.start
         self._functions.note_imports()
         words[RESIDENT] = resident_bytes()
-        words[LEFTOVERS] = self._has_left_threads or not unfinished.children() <= (self._children or set())
+        self._check_left_threads()
+        words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self._children or set())
         words[RECYCLE] = batch.spec.isolated or self._must_recycle()
         words[DONE] = batch.number
         os.write(self._fd, b".")
+
+    def _check_left_threads(self) -> None:
+        self._left_threads.intersection_update(unfinished.threads.copy().values())
+        self._words[THREADS] = bool(self._left_threads)
 
     def _is_reusable(self) -> bool:
         return self._functions.is_reusable and (self._sent is None or self._sent.is_reusable())
@@ -405,6 +403,8 @@ class Worker:
             os.environ.pop(name, None)
         for name, value in self._variables.items():
             _set_variable(name.encode(), value.encode())
+        if not before:
+            time.tzset()  # the C library has read TZ when the guardian started
         return self._work_dir
 
     def _collect_files(self, batch: Batch, index: int, end: End) -> End:
@@ -485,12 +485,15 @@ class Worker:
                 with running.at_end_of_task:
                     value = running.in_new_context(function, *arguments)
             except SystemExit as error:
-                self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
-                if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
+                if not self.is_success(error):
                     raise
                 value = _NONE
+            finally:
+                has_new_threads = len(unfinished.threads) > 1 and unfinished.threads != older
+                if has_new_threads:
+                    self._left_threads |= unfinished.new_threads(older.values())
             is_calling = False
-            if len(unfinished.threads) > 1 and unfinished.threads != older:
+            if has_new_threads:
                 self._join_threads(batch, older.values())
             result: Result = value
             if len(value) > RESULT_INLINE_BYTES_MAX:
@@ -554,7 +557,7 @@ class Worker:
             wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
         names = unfinished.join_threads(older, wait_s)
         if names:
-            self._has_left_threads = True
+            self._has_unjoined_threads = True
             self._streams.write_error(
                 f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
                 " join them, make them daemons, or raise `grace`\n"
