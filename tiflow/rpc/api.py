@@ -151,7 +151,6 @@ class ListSteps(Request[StepPage], frozen=True):
     uid: Count = 0
     start: Count = 0  #: lowest number
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
-    only_end: bool = False  #: only the outcome of the job, if it has recorded one
 
 
 class CheckJob(Request[JobInfo], frozen=True):

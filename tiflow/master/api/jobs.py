@@ -408,10 +408,7 @@ class JobService:
             raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.workflow")
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
-        if request.only_end:
-            page = StepPage(tuple(filter(None, [state.steps.of(job.uid).end])))
-        else:
-            page = step_page(state.steps.of(job.uid), request.start, request.limit)
+        page = step_page(state.steps.of(job.uid), request.start, request.limit)
         return replace(
             page, steps=shown_steps(page.steps, caller.principal), states=open_steps(state, job, page.steps)
         )
