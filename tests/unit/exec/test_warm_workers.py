@@ -1,6 +1,7 @@
 """Worker processes serve one program, in all of its jobs."""
 
 import os
+import sys
 from itertools import count
 
 import pytest
@@ -8,9 +9,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.unit.exec.fake_leader import eventually, python
-from tiflow.python import code
+from tiflow.python import code, versions
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.model import EXECUTOR_FAULT, GroupSpec, Program
+from tiflow.spec.model import EXECUTOR_FAULT, GroupSpec, Packages, Program
 
 APP = """
 import asyncio, contextvars, os, sys, threading, time
@@ -39,6 +40,7 @@ def meet_thread(_):
 def leave_and_meet_thread(index): return meet_thread(index) if index else leave_thread(index)
 def secret(_): return os.getpid(), os.environ["DB"][::-1]
 def zone_and_module(_): return time.strftime("%Z"), __import__("elsewhere").__name__
+def library(_): return __import__("library").VERSION
 def version(_): return 1
 def variables(_): return [os.environ.get(name) for name in ("PREPARED", "OMP_NUM_THREADS", "MKL_NUM_THREADS")]
 async def tenant(_):
@@ -110,6 +112,22 @@ async def test_variables_that_python_reads_at_its_start_take_effect(start, leade
     found = await run("zone_and_module", env={"TZ": "JST-9", "PYTHONPATH": str(tmp_path / "more")})
 
     assert list(map(tuple, found)) == [("JST", "elsewhere")] * 2
+
+
+async def test_packages_win_over_libraries_that_are_installed_beside_the_code(start, leader, run, tmp_path):
+    site_packages = tmp_path / f"env/lib/python{versions.PYTHON}/site-packages"
+    for directory in (site_packages, tmp_path / "env/bin", tmp_path / "library-2.dist-info"):
+        directory.mkdir(parents=True)
+    (tmp_path / "env/bin/python").symlink_to(sys.executable)
+    (site_packages / "library.py").write_text("VERSION = 1")
+    (tmp_path / "library.py").write_text("VERSION = 2")
+    sent = code.encode("", b"", b"", code.pack({"library": ("library.py", b"VERSION = 2")}))
+    packages = Packages(prebuilt=str(tmp_path / "env"))
+    await start(leader)
+
+    assert await run("library", "a", packages=packages) == [1, 1]
+    assert await run("library", "b", sent, packages=packages) == [1, 1]
+    assert await run("library", "c", sent) == [2, 2]
 
 
 def is_alive(pid: int) -> bool:

@@ -7,6 +7,7 @@ A process never unloads a module of the user. If a task needs another version of
 import os
 import sys
 from contextlib import suppress
+from importlib.machinery import PathFinder
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
@@ -31,11 +32,18 @@ class Modules:
         self._imported: dict[str, _Imported] = {}
         self._module_count = 0
         own = list(takewhile(lambda part: part not in sys.path, self._directories))
-        first = self._directories + [os.path.abspath(part) for part in python_path.split(os.pathsep) if part]
+        self._pinned: set[str] = set()  #: packages that come from `packages`, although the program has them, too
+        more = [os.path.abspath(part) for part in python_path.split(os.pathsep) if part]
         if has_packages:
-            sys.path[1:1] = first  # behind `env_entry.STUB`
+            # the user has installed other versions into these directories, for example with `pip install --target`
+            installed = [part for part in self._directories if _has_distributions(part)]
+            self._pinned = {
+                name for name in _names_in(installed) if name.isidentifier() and PathFinder.find_spec(name)
+            }
+            sys.path[1:1] = [part for part in self._directories if part not in installed] + more  # behind the stub
+            sys.path += installed
         else:
-            sys.path[:0] = first
+            sys.path[:0] = self._directories + more
             if program.python == versions.PYTHON:
                 sys.path += [part for part in program.installed if part not in sys.path]
         for name in shadowed(own):
@@ -46,6 +54,8 @@ class Modules:
 
     def use(self, sources: code.Sources) -> None:
         """Import these modules from their sources from now on, and all others from their files."""
+        if self._pinned:
+            sources = {name: source for name, source in sources.items() if name.partition(".")[0] not in self._pinned}
         self._finder.sources = sources
         for name in self._preloaded.intersection(sources):  # the user's module may shadow a preloaded one
             self._preloaded.remove(name)
@@ -92,12 +102,21 @@ def _state_of(file: str) -> tuple[int, ...]:
 def shadowed(own: list[str]) -> list[str]:
     """Return the modules that tiflow has imported and that the job's `own` directories have under the same names.
     They are unloaded so that the job imports its own modules, as in a new interpreter."""
-    found = set()
-    for part in own:
-        with suppress(OSError):
-            found |= {entry.removesuffix(".py") for entry in os.listdir(part)}
-    packages = {name for name in found if name in sys.modules and _is_replaceable(name, own)}
+    packages = {name for name in _names_in(own) if name in sys.modules and _is_replaceable(name, own)}
     return [name for name in list(sys.modules) if name.partition(".")[0] in packages] if packages else []
+
+
+def _names_in(directories: list[str]) -> set[str]:
+    """Return the names under which the entries of directories could be imported."""
+    found = set()
+    for directory in directories:
+        with suppress(OSError):
+            found |= {entry.removesuffix(".py") for entry in os.listdir(directory)}
+    return found
+
+
+def _has_distributions(directory: str) -> bool:
+    return any(name.endswith(".dist-info") for name in _names_in([directory]))
 
 
 def _is_replaceable(name: str, own: list[str]) -> bool:
