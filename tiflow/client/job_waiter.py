@@ -2,12 +2,14 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from tiflow.base.threads import OwnThread
+from tiflow.client.threads import Threads, fail, resolve
+from tiflow.python.future import JobFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import MasterChannel
@@ -29,29 +31,38 @@ class JobWaiter:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._lock = threading.Lock()
-        self._waits: dict[int, dict[Future[Any], _Wait]] = {}  #: by uid; the jobs to ask about next come first
+        self._waits: dict[int, dict[JobFuture, _Wait]] = {}  #: by uid; the jobs to ask about next come first
+        self._readers = Threads("tiflow-jobs", READ_THREADS)
         self._added_s = 0.0
         self._thread: threading.Thread | None = None
 
-    def add(self, uid: int, future: Future[Any], read: Callable[[], Any]) -> None:
-        """Give the future the outcome of `read` when the job has ended. Canceling the future ends the wait."""
+    def add(self, uid: int, read: Callable[[], Any]) -> JobFuture:
+        """Return a future that gets the outcome of `read` when the job has ended. Canceling it ends the wait."""
+        future = JobFuture()
         with self._lock:
             self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
             self._added_s = time.monotonic()
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="tiflow-jobs", daemon=True)
+                self._thread = OwnThread(target=self._run, name="tiflow-jobs", daemon=True)
                 self._thread.start()
+        return future
 
     def _run(self) -> None:
-        readers = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="tiflow-jobs")
         while request := self._next_request():
+            with self._lock:
+                asked = [future for uid in request.uids for future in self._waits[uid]]
             try:
-                for job in self._masters.call(request):
-                    _read_in(readers, self._take(job.uid))
+                ended = self._masters.call(request)
+                for job in ended:
+                    waits = self._take(job.uid)  # its result is read once, for all of its futures
+                    futures = [future for future in waits if future.set_running_or_notify_cancel()]
+                    self._readers.run(partial(resolve, futures, next(iter(waits.values())).read))
+                for future in asked:
+                    if future.running() or future.done() or not ended:  # a reply has only some of the ended jobs
+                        future.asked.set()
             except Exception as error:  # noqa: BLE001  nobody else would end the futures
                 for uid in request.uids:
-                    _fail(self._take(uid), error)
-        readers.shutdown(wait=False)
+                    fail(self._take(uid), error)
 
     def _next_request(self) -> api.WaitJobs | None:
         """Drop the canceled futures, and return the request for the others; None if the thread can end."""
@@ -71,33 +82,6 @@ class JobWaiter:
             wait_s = min(max(time.monotonic() - self._added_s, WAIT_S_MIN), WAIT_S_MAX)
         return api.WaitJobs(tuple(uids), round(wait_s * 1_000), waiter)
 
-    def _take(self, uid: int) -> dict[Future[Any], _Wait]:
+    def _take(self, uid: int) -> dict[JobFuture, _Wait]:
         with self._lock:
             return self._waits.pop(uid, {})
-
-
-def _read_in(readers: ThreadPoolExecutor, waits: dict[Future[Any], _Wait]) -> None:
-    """Read the result of a job once, for all of its futures."""
-    read = next(iter(waits.values())).read
-    try:
-        readers.submit(resolve, waits, read)
-    except RuntimeError:  # the program is ending, and its exit functions wait for the futures
-        resolve(waits, read)
-
-
-def resolve(futures: Iterable[Future[Any]], read: Callable[[], Any]) -> None:
-    """Give the value or the exception of `read` to the futures that are not canceled."""
-    try:
-        value = read()
-    except BaseException as error:  # noqa: BLE001  a task may raise anything
-        _fail(futures, error)
-        return
-    for future in futures:
-        with suppress(InvalidStateError):
-            future.set_result(value)
-
-
-def _fail(futures: Iterable[Future[Any]], error: BaseException) -> None:
-    for future in futures:
-        with suppress(InvalidStateError):  # it was canceled
-            future.set_exception(error)

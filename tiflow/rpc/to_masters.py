@@ -6,13 +6,12 @@ takes time, so a client that makes many calls looks for the leader in the backgr
 """
 
 import os
+import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
-
-import grpc
 
 from tiflow.base.threads import OwnThread
 from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
@@ -31,8 +30,8 @@ from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc import api
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
-from tiflow.rpc.server import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
-from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
+from tiflow.rpc.status import CallError, StatusCode, from_rpc_error, is_ours
 from tiflow.security.tls import Tls, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 
@@ -46,6 +45,23 @@ SLOW_S = 2.0  #: time after which a person is told why a call waits
 BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5  #: the sum of the pauses in one round of attempts
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
+
+
+class Stop(threading.Event):
+    """An event with which another thread ends the attempts of a request. Setting it also cancels a stream."""
+
+    _call: Any = None
+
+    def attach(self, call: Any) -> None:
+        """Cancel this call, too, when the event is set."""
+        self._call = call
+        if self.is_set():
+            call.cancel()
+
+    def set(self) -> None:
+        super().set()
+        if self._call is not None:
+            self._call.cancel()
 
 
 class MasterChannel:
@@ -135,6 +151,7 @@ class MasterChannel:
         *,
         timeout_s: float | None = None,
         done_if: type[TiflowError] | None = None,
+        stop: threading.Event | None = None,
     ) -> Reply:
         """Send a request to the masters until one of them answers, and return its reply.
 
@@ -143,6 +160,7 @@ class MasterChannel:
             timeout_s: Time after which the call fails. Default: that of the channel.
             done_if: Error that shows that an earlier attempt of the same write succeeded, for example NotFound for
                 a deletion. The reply is then None.
+            stop: Once this is set, no further attempt is made.
 
         Raises:
             Rejected: The master refused the request.
@@ -153,13 +171,15 @@ class MasterChannel:
         kind, data, write = type(request), api.encode_request(request), not request.reads
         attempts = _Attempts(self, timeout_s or self.timeout_s)
         while True:
+            if stop is not None and stop.is_set():
+                raise OutcomeUnknown("the request was given up")
             address = attempts.address
             metadata = self.metadata(address)
             try:
                 call = self.channel(address).unary_unary(api.path(kind))
                 limit_s = attempts.attempt_s() if kind.repeatable else self.timeout_s
                 reply = call(data, timeout=limit_s, metadata=metadata)
-            except grpc.RpcError as error:
+            except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
                 if not kind.repeatable and isinstance(unknown := from_rpc_error(error, write=True), OutcomeUnknown):
@@ -175,9 +195,9 @@ class MasterChannel:
                 self._count_call()
                 return api.decode_reply(kind, reply)
 
-    def _has_new_token(self, error: grpc.RpcError, address: str, sent: object) -> bool:
+    def _has_new_token(self, error: CallError, address: str, sent: object) -> bool:
         """Whether a call was refused because the file of its token was written only in the meantime."""
-        return error.code() is grpc.StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
+        return error.code() is StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
 
     def _count_call(self) -> None:
         self._calls += 1
@@ -191,7 +211,7 @@ class MasterChannel:
     def _prefer_leader(self, channels: dict[str, Any]) -> None:
         """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
         for address, channel in channels.items():
-            with suppress(grpc.RpcError, TiflowError):
+            with suppress(CallError, TiflowError):
                 call = channel.unary_unary(api.path(api.RaftStatus))
                 reply = call(
                     api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
@@ -201,9 +221,14 @@ class MasterChannel:
                     return
 
     def stream(
-        self, request: Callable[[], api.Request[Reply]], *, moves: bool = False, limit_s: float | None = STREAM_S_MAX
+        self,
+        request: Callable[[], api.Request[Reply]],
+        *,
+        moves: bool = False,
+        limit_s: float | None = STREAM_S_MAX,
+        stop: Stop | None = None,
     ) -> Generator[Reply, None, None]:
-        """Yield the messages of a stream until a master ends it.
+        """Yield the messages of a stream until a master ends it, or until `stop` is set.
 
         If the stream breaks or lasts `limit_s`, it is reopened with a new `request()`. Raises the errors of
         `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
@@ -216,6 +241,8 @@ class MasterChannel:
             kind, metadata = type(sent), self.metadata(address)
             method = self.channel(address).unary_stream(api.path(kind))
             call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
+            if stop is not None:
+                stop.attach(call)
             try:
                 for message in call:
                     received = True
@@ -226,14 +253,16 @@ class MasterChannel:
                         break
                 else:
                     return
-            except grpc.RpcError as error:
+            except CallError as error:
+                if stop is not None and stop.is_set():
+                    return
                 if self._has_new_token(error, address, metadata):
                     continue
                 if received and limit_s is None:
                     breaks += 1
                 if received and breaks <= BREAKS_MAX:
                     attempts = _Attempts(self, self.timeout_s)
-                if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
+                if not (received and error.code() is StatusCode.DEADLINE_EXCEEDED):
                     attempts.failed(address, error)
             finally:
                 call.cancel()

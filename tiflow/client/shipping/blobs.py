@@ -114,7 +114,7 @@ class Blobs:
     def confirm(self, lease: Lease) -> str:
         """Return why the blobs of a lease are gone; "" if they are there. Raises TiflowError."""
         if (request := self.leases.request_of(lease)) is None:
-            return "its client was closed"
+            return "its client was closed, or the value was put before this process was forked"
         until_s = time.monotonic() + REPORTED_S
         while self.leases.may_have_expired(lease):
             self._masters.call(request)

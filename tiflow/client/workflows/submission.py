@@ -2,11 +2,12 @@
 
 import hashlib
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from tiflow.client import starting, submission
+from tiflow.client.calls.future import CallFuture
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import program
@@ -15,7 +16,7 @@ from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.python import calls, classes, code, running, versions, workflows
 from tiflow.python.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.specs import group_spec
+from tiflow.python.specs import current_directory, group_spec
 from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
@@ -35,7 +36,7 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
 
     def value_of(source: Any) -> Any:
         try:
-            return source.result() if hasattr(source, "result") else source.get()
+            return _value_of(source)
         except Exception as error:
             failures.append(error)
             raise
@@ -48,6 +49,17 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
         if failures or isinstance(error, TiflowError):
             raise
         raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
+
+
+def _value_of(source: Any) -> Any:
+    """Wait for a future or a job among the arguments, or read a reference."""
+    if isinstance(source, CallFuture) and source.exception() is None:
+        source.fetch_deferred()
+        if source.outcome is not None:  # the caller may have changed its own copy of the value
+            return calls.decode(cast("bytes", source.outcome))
+    if hasattr(source, "result"):
+        return source.result()
+    return source.get()
 
 
 def spec_of(
@@ -68,7 +80,7 @@ def spec_of(
     attachments += stored
     work = replace(work, functions=(), main=b"", python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     work = replace(work, durable=True, code=whole)
-    group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
+    group = group_spec(MASTER_GROUP, work, given, directory=current_directory(), attachments=attachments)
     if has_files:  # now, because the version is derived from them
         from tiflow.client.shipping.sent_files import ship_files
 
