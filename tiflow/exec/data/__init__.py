@@ -9,7 +9,7 @@ the directory of its job, where no task can reach them, and only then reports th
     outputs         in a child: selects the output files of a task; in the agent: opens stored files for readers
     persist         moves results and output files out of a box
     logs            stdout and stderr of tasks, limited in size, and readable while they are written
-    recent_output   the newest output of pool calls, in memory
+    recent_output   the newest output of submitted calls, in memory
     attempts        times and outcomes of ended attempts, in SQLite
     disk            prunes logs, and reports a full disk
     shares          finds the projects whose files take too much of the disk

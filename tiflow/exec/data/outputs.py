@@ -29,7 +29,7 @@ def collect(
     kept: str,
     start: str | None = None,
     spared: Container[str] = (),
-    is_pool: bool = False,
+    is_attached: bool = False,
 ) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
     they may point anywhere. The caller removes the remaining files. A process that died may have begun this.
@@ -79,7 +79,7 @@ def collect(
             f"not kept: {_named(beyond)}: at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB are kept per task"
         )
     if left:
-        remedy = "return their content, or use `start` with `outputs`" if is_pool else "`outputs` keeps files"
+        remedy = "return their content, or use `start` with `outputs`" if is_attached else "`outputs` keeps files"
         lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); {remedy}")
     return [f"tiflow: {line}" for line in lines]
 

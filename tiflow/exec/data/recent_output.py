@@ -1,4 +1,4 @@
-"""Recent output of pool calls, in memory, so that clients can show it while it is written.
+"""Recent output of submitted calls, in memory, so that clients can show it while it is written.
 
 The logs (`exec.data.logs`) have the complete output; this is only the newest part, in the order in which it was read.
 """

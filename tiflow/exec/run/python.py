@@ -1,4 +1,4 @@
-"""The driver of Python tasks, which run in batches in pooled worker processes."""
+"""The driver of Python tasks, which run in batches in warm worker processes."""
 
 import asyncio
 import signal

@@ -411,9 +411,11 @@ class Worker:
         """Store the output files of a task."""
         kept = layout.new_files(self._settings.box, index, batch.attempt)
         start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
-        is_pool = batch.spec.is_attached
+        is_attached = batch.spec.is_attached
         try:
-            for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared, is_pool):
+            for line in outputs.collect(
+                self._settings.work_dir, batch.spec.outputs, kept, start, spared, is_attached
+            ):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
             return self._fail(end, f"the executor cannot store the files of this task: {error}", is_fault=True)
