@@ -13,17 +13,15 @@ from msgspec.structs import asdict, replace
 
 from tiflow.base import ids
 from tiflow.base.startup import Deferred
-from tiflow.base.values import parse_duration_ms
-from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.connection import Connection
 from tiflow.client.display.progress import follow, how_far
 from tiflow.client.files import FileList, list_files
 from tiflow.client.job_list import LIST_MAX, several
-from tiflow.client.job_results import JobReader, Results
 from tiflow.client.logs import LogChunk, read_logs
-from tiflow.client.results import Result
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from tiflow.python.future import Future, HasFuture
+from tiflow.client.results import JobReader, Result, Results
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
+from tiflow.python.runner import wait_ms
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
@@ -32,7 +30,7 @@ from tiflow.spec.parse import master_work
 from tiflow.spec.steps import check_signal_name
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
-from tiflow.views.records import Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
+from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
 from tiflow.views.steps import JobSteps, job_steps
 
 if TYPE_CHECKING:
@@ -49,6 +47,7 @@ else:  # most commands do not need them
 PROGRESS_POLL_S = 0.25  #: time between two looks at a job whose progress is shown and cannot be watched
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
+T = TypeVar("T")
 R_co = TypeVar("R_co", covariant=True)
 
 
@@ -68,6 +67,10 @@ class Job(HasFuture[R_co]):
     _client: Connection = field(compare=False, repr=False)
     id: str  #: job id, which begins with its project and a colon if that is not the client's current project
     uid: int  #: unique number of the job; a later job with the same id has another one
+    _cluster: frozenset[str] = field(init=False, repr=False)  #: jobs of different clusters are never equal
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_cluster", frozenset(self._client._masters.addresses))
 
     # ---- waiting
 
@@ -80,7 +83,7 @@ class Job(HasFuture[R_co]):
             timeout: Time limit, in seconds or as in "30s". With 0, the job must have ended. Default: unlimited.
 
         Raises:
-            TimeoutError: The job has not ended in time. It keeps running.
+            TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
             TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
             Canceled: The job was canceled.
         """
@@ -132,48 +135,56 @@ class Job(HasFuture[R_co]):
             progress: Show the progress on stderr: a bar in a terminal, otherwise a line every few seconds.
 
         Raises:
-            TimeoutError: The job has not ended in time. It keeps running.
+            TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
         """
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         deadline_s = time.monotonic() + timeout_s
-        job = self._show_progress(deadline_s) if progress else self._wait_until(deadline_s)
+        states = self._states(deadline_s, PROGRESS_POLL_S if progress else math.inf)
+        try:
+            job = follow(states) if progress else next(states)
+        except Unavailable as error:
+            if time.monotonic() < deadline_s:
+                raise
+            raise TimeoutError(f"the state of job {self.id} is unknown after {timeout_s:g} s: {error}") from None
         if not job.ended:
             raise TimeoutError(f"job {self.id} is still {job.state} after {timeout_s:g} s{how_far(job)}")
         return job
 
-    def _wait_until(self, deadline_s: float) -> JobInfo:
-        """Return the state of the job when it has ended, or at the deadline."""
+    def _states(self, deadline_s: float, interval_s: float) -> Iterator[JobInfo]:
+        """Yield the state of the job after each interval, and for the last time at its end or at the deadline."""
+        masters = self._client._masters
+
+        def call(request: api.Request[T]) -> T:
+            left_s = max(deadline_s - time.monotonic(), 0)
+            return masters.call(request, timeout_s=min(masters.timeout_s, left_s + ANSWER_S))
+
+        due_s = min(deadline_s, time.monotonic() + interval_s)
         while True:
-            wait_s = min(max(deadline_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
-            ended = self._client._masters.call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
+            wait_s = min(max(due_s - time.monotonic(), 0), api.WAIT_MS_MAX / 1_000)
+            ended = call(api.WaitJobs((self.uid,), math.ceil(wait_s * 1_000), own_task()))
             for job in ended:
                 if job.state == "succeeded" and job.succeeded == job.total and not job.long_running:
-                    return job  # `info` would have nothing to add
-            is_late = time.monotonic() >= deadline_s
-            if ended or is_late:
-                job = self.info()
-                if job.ended or is_late:  # otherwise it was retried
-                    return job
-
-    def _show_progress(self, deadline_s: float) -> JobInfo:
-        def states(job: JobInfo) -> Iterator[JobInfo]:
-            yield job
-            while not job.ended and time.monotonic() < deadline_s:
-                job = self._wait_until(min(deadline_s, time.monotonic() + PROGRESS_POLL_S))
+                    yield job  # `info` would have nothing to add
+                    return
+            now_s = time.monotonic()
+            if not ended and now_s < due_s:
+                continue
+            job = call(api.GetJob(self.id, False, own_task(), self.uid))
+            if job.ended or now_s >= due_s:  # otherwise it was retried
                 yield job
+            if job.ended or now_s >= deadline_s:
+                return
+            due_s = min(deadline_s, now_s + interval_s)
 
-        return follow(states(self.info()))
-
-    def as_future(self) -> Future[R_co]:
+    def _as_future(self) -> JobFuture:
         """Return a future of `result`. It needs no thread of its own. Canceling it leaves the job alone."""
-        future: Future[R_co] = Future()
-        self._client._job_waiter.add(self.uid, future, self.result)
-        return future
+        return self._client._job_waiter.add(self.uid, self.result)
 
     def __await__(self) -> Generator[Any, None, R_co]:
-        future = self.as_future()
+        future = self._as_future()
         try:
-            return (yield from future.__await__())
+            value: R_co = yield from future.__await__()
+            return value
         finally:
             future.cancel()
 
@@ -206,8 +217,16 @@ class Job(HasFuture[R_co]):
                 found = replace(found, steps=self._steps(steps_from, steps_limit))
         if job.long_running:
             with suppress(PermissionDenied):  # viewers cannot list them
-                found = replace(found, checkpoints=tuple(one.info for one in checkpoints(self).list()))
+                found = replace(found, checkpoints=self._checkpoints())
         return found
+
+    def _checkpoints(self) -> tuple[CheckpointInfo, ...]:
+        request = api.ListCheckpoints(api.CheckpointOwner(self.id, self.uid), limit=LIST_MAX)
+        found = page = self._client._masters.call(request)
+        while len(page) == LIST_MAX:
+            page = self._client._masters.call(replace(request, after=page[-1].key))
+            found += page
+        return tuple(one.info for one in found)
 
     def _steps(self, start: int, limit: int) -> JobSteps:
         if start < 0:
@@ -472,11 +491,7 @@ class Job(HasFuture[R_co]):
 
 def _seconds(value: Any, key: str) -> float:
     """Convert a duration. As in the standard library, a negative number means 0."""
-    if isinstance(value, timedelta):
-        value = value.total_seconds()
-    if isinstance(value, int | float) and not isinstance(value, bool) and not math.isnan(value):
-        return max(value, 0)
-    return parse_duration_ms(value, key, 0, 1 << 53) / 1_000
+    return value if value == math.inf else wait_ms(value, key) / 1_000
 
 
 def _first_group(job: JobInfo) -> str:
@@ -508,16 +523,6 @@ def task_ends(job: Job[Any]) -> Iterator[Ended]:
 
 def cursors(job: Job[Any]) -> dict[str, int]:
     """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""
-    request = api.WatchJob(job.id, job.uid, NO_ROWS, rows_only=True)
+    request = api.WatchJob(job.id, job.uid, NO_ROWS)
     with closing(job._client._masters.stream(lambda: request)) as updates:
         return {one.group: one.cursor for one in next(updates).placed}
-
-
-def checkpoints(job: Job[Any], *, attempt: int = 0, holder: str = "") -> Checkpoints:
-    """Return the checkpoints of a long-running job.
-
-    Args:
-        attempt: Attempt of the member that uses the checkpoints, which fences earlier attempts. Default: read-only.
-        holder: Name of the worker. Default: the job master.
-    """
-    return Checkpoints(job._client._masters, api.CheckpointOwner(job.id, job.uid, holder, attempt))

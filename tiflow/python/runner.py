@@ -7,7 +7,7 @@ workflow, which records steps. Everywhere else it belongs to the current client,
 import functools
 import pkgutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MethodType
@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
+from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
+from tiflow.spec.options import CALL_KINDS
 from tiflow.spec.steps import WAIT_MS_MAX
 
 if TYPE_CHECKING:
@@ -37,7 +39,7 @@ class Function:
         explicit_options: The options that were given. Subclasses check them.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_wrapped", "explicit_options")
+    __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "explicit_options")
     is_workflow = False
     __name__: str
     __qualname__: str
@@ -80,7 +82,7 @@ class Function:
     def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the undecorated function in this process."""
         if isinstance(self.function, str):
-            return call_by_name(self.function, *args, **kwargs)
+            return pkgutil.resolve_name(self.function)(*args, **kwargs)
         return self.function(*args, **kwargs)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -98,7 +100,9 @@ class Function:
     def __get__(self, instance: object, owner: type | None = None) -> Self:
         if instance is None:
             return self
-        return MethodType(self, instance)  # type: ignore[return-value]
+        if not hasattr(self, "_method"):  # always the same one, so that methods are equal, and weak ones last
+            self._method = functools.update_wrapper(_Method(self), self, updated=())
+        return MethodType(self._method, instance)  # type: ignore[return-value]
 
     if not TYPE_CHECKING:  # type checkers must not accept misspelled names
 
@@ -117,6 +121,18 @@ class Function:
         return f"<tiflow.{type(self).__name__} {self.__module__}:{self.__qualname__}>"
 
 
+class _Method(functools.partial[Any]):
+    """The function of a bound method. Such a method hands out its attributes, which know nothing of its object."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("submit", "map", "start", "astart", "start_map", "options"):
+            raise AttributeError(
+                f"{name} of the method {self.__qualname__} would not get the object; take the method from its class, "
+                f"and pass the object, as in {self.__qualname__}.submit(the_object, ...)"
+            )
+        return getattr(self.func, name)
+
+
 def _new(kind: type[Function]) -> Function:
     return object.__new__(kind)
 
@@ -128,16 +144,39 @@ def _set_state(made: Function, state: tuple[Any, ...]) -> None:
 
 def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
     """Return what a worker calls for a function, for its name, or for a task."""
-    if isinstance(function, Function):
-        function = function.target
-    if isinstance(function, str):
-        return functools.partial(call_by_name, function)
-    return function
+    target = function.target if isinstance(function, Function) else function
+    if isinstance(target, str):
+        return functools.partial(call_by_name, target, tuple(options_of(function)))
+    return target
 
 
-def call_by_name(name: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Import the function ``"module:name"``, and call it."""
-    return pkgutil.resolve_name(name)(*args, **kwargs)
+def call_by_name(name: str, given: Collection[str], /, *args: Any, **kwargs: Any) -> Any:
+    """Import the function ``"module:name"``, and call it. See `check_named` for `given`."""
+    function = pkgutil.resolve_name(name)
+    check_named(name, function, given)
+    return function(*args, **kwargs)
+
+
+def check_named(name: str, function: object, given: Collection[str]) -> None:
+    """Raise CannotRun if a caller who knew only the name of a function would bypass its decorator. `given` has the
+    names of the caller's options."""
+    if wraps_workflow(function):
+        raise CannotRun(
+            f'function = "{name}": is a workflow, whose steps a task would not record; import it and use its start, '
+            "or deploy it"
+        )
+    own = options_of(function)
+    lost = [f"{key}={own[key]!r:.80}" for key in own if key in CALL_KINDS and key not in (*given, "output")]
+    if lost:
+        raise CannotRun(
+            f'function = "{name}": its decorator has {", ".join(lost)}, which cannot be applied when it is called by '
+            "name; give these options where you name the function, or import the task and call it"
+        )
+
+
+def wraps_workflow(function: object) -> bool:
+    """Return whether a callable is a workflow, or wraps one."""
+    return any(issubclass(type(layer), Function) and layer.is_workflow for layer in layers(function))
 
 
 def find_by_name(function: object) -> object:

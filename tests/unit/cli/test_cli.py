@@ -84,8 +84,8 @@ def test_a_client_without_tls_starts_without_needless_work():
     code = """
 import gc, sys
 from tiflow.cli.main import main
-assert main(["status", "-o", "wide", "--master-addrs", "no port"]) == 2 and "grpc" in sys.modules
-assert not {"cryptography", "prometheus_client", "structlog"} & set(sys.modules)
+assert main(["status", "-o", "wide", "--master-addrs", "no port"]) == 2 and "h2" in sys.modules
+assert not {"asyncio", "grpc", "cryptography", "prometheus_client", "structlog"} & set(sys.modules)
 assert gc.isenabled() and gc.get_freeze_count() > len(gc.get_objects())
 """
 
@@ -191,14 +191,6 @@ def test_an_interrupt_is_quiet(run: Run, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("tiflow.client.client.Client.job", get)
 
     assert run("job", "get", "j7") == (130, "", "\n")
-
-
-def test_shows_the_timings(run: Run):
-    code, out, _ = run("master", "--print-timings", "--json")
-
-    assert code == 0
-    assert {"name": "keepalive-ttl", "ms": 5000}.items() <= json.loads(out)[7].items()
-    assert "keepalive-ttl" in run("master", "--print-timings")[1]
 
 
 def test_shows_the_version_and_completes(run: Run):

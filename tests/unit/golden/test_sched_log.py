@@ -321,7 +321,9 @@ class Recorder:
         python = Python(
             "m:f", functions=(b"p",), main=b"m", python="3.11", cloudpickle="3", program=Program("p", ("/i",), "3.11")
         )
-        call = Python("", attached=True, functions=(b"f",), main=b"m", initializer=b"i", program=Program("p"))
+        call = Python(
+            "", attached=True, reader="r", functions=(b"f",), main=b"m", initializer=b"i", program=Program("p")
+        )
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
             GroupSpec(
@@ -401,7 +403,7 @@ class Recorder:
         selectors = (Selector("gpu", "exists"),) if number % 4 == 0 else ()
         items = (msgpack.encode(list(range(256))), msgpack.encode(list(range(44)))) if number % 2 else ()
         groups = (
-            GroupSpec("map", Python("m:f", ("/p",)), 300, items, selectors, retry),
+            GroupSpec("map", Python("m:f", ("/p",), options=("retries",)), 300, items, selectors, retry),
             GroupSpec(
                 "reduce",
                 Command(("sh", "-c", "{index}"), "/"),
