@@ -239,7 +239,7 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
 
     @tiflow.workflow
     def private(word: str) -> None:
-        tiflow.task(len)(tiflow.signal("word").result())
+        tiflow.task(len).submit(tiflow.signal("word").result()).result()
 
     submitter.deploy(private)
     job = submitter.function("private").start("hunter2")
@@ -248,6 +248,7 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
 
     for request in (api.ListSteps(job.id), api.ListTasks(job.id)):
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
+    assert not [task for task in submitter._masters.call(api.ListTasks(job.id)) if "pickled" in repr(task)]
     digests = [one._masters.call(api.ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
     assert list(map(bool, digests)) == [True, False]
     assert [step.preview for step in steps_of(viewer.job(job.id)).steps] == ["", "7"]

@@ -122,10 +122,12 @@ def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> l
 
 def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
     """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
-    is_internal = isinstance(spec.work, Python) and (spec.work.attached or spec.work.durable)
-    if not spec.items or is_internal or not isinstance(spec.work, Command | Python):
+    if not spec.items or spec.is_attached or not isinstance(spec.work, Command | Python):
         return []
-    return [shown_item(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
+    texts = [shown_item(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
+    if isinstance(spec.work, Python) and spec.work.durable:  # see `steps.Arguments`
+        return ["" if text.startswith('{"pickled":') else text for text in texts]
+    return texts
 
 
 def shown_item(item: Raw) -> str:
