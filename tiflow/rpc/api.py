@@ -152,7 +152,6 @@ class ListSteps(Request[StepPage], frozen=True):
     uid: Count = 0
     start: Count = 0  #: lowest number
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
-    only_end: bool = False  #: only the outcome of the job, if it has recorded one
 
 
 class CheckJob(Request[JobInfo], frozen=True):
@@ -448,9 +447,7 @@ class StopWorkers(Request[None], frozen=True):
     uid: Count
     attempt: Count
     group: Text
-    start: Count
-    stop: Count
-    forget: bool = False  #: whether to drop the group if all its workers have ended
+    forget: bool = False  #: whether to drop the group if its worker has ended
     number: Count = 0
     settled: Count = 0
 
@@ -846,7 +843,6 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
     reads = True
     holder: CheckpointOwner
     group: Text
-    index: Count
 
 
 class FoundOutputs(Struct, frozen=True):
