@@ -21,6 +21,7 @@ from tiflow.spec.steps import (
     END,
     JOB,
     LINGER_MS_MAX,
+    LINGER_MS_MIN,
     NAME_CHARS_MAX,
     REQUEST_BYTES_MAX,
     Crash,
@@ -30,7 +31,6 @@ from tiflow.spec.steps import (
     StepSpec,
 )
 
-LINGER_MS_MIN = 50
 _RULE = (
     "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks, "
     "and keep the values of steps in local variables, not in caches or globals"

@@ -28,6 +28,7 @@ ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 BEGIN_MAX = 1_000  #: steps in one request
 REQUEST_BYTES_MAX = 2 << 20
+LINGER_MS_MIN = 50  #: for workflows whose replay is short
 LINGER_MS_MAX = 2_000
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]

@@ -31,6 +31,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.steps import has_ended
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
+from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Placement
 from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
 from tiflow.sched.state.step_table import JobSteps, size_of
@@ -38,7 +39,7 @@ from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, JobSpec
-from tiflow.spec.steps import END, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec
+from tiflow.spec.steps import END, LINGER_MS_MIN, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
 NO_SPACE_PAUSE_S = 1.0
@@ -200,7 +201,9 @@ class StepRequests:
         def is_over() -> bool:
             return has_ended(self._machine.state, placement.uid, awaits, after)
 
-        if request.linger_ms:
+        # if workflows fill all slots, their steps could not start while they linger; a short replay costs less
+        gives_way = request.linger_ms <= LINGER_MS_MIN and _is_slot_needed(self._machine.state)
+        if request.linger_ms and not gives_way:
             await self._watchers.until(placement.uid, is_over, request.linger_ms / 1_000)
         return is_over() or not await self._proposer.propose_internal(
             SuspendJob(placement.id, awaits, after, request.need)
@@ -214,6 +217,17 @@ class StepRequests:
         own = steps[state.groups[placement.uid, placement.group].steps[index]]
         numbers = (own.spec.number, *own.spec.needs)[after : after + PAGE_STEPS + 1]
         return _page([steps[number] for number in numbers])
+
+
+def _is_slot_needed(state: State) -> bool:
+    """Return whether all slots are taken, and further tasks wait in a queue or on an executor."""
+    has_waiting = bool(state.queues)
+    for uid, executor in state.executors.items():
+        free = executor.slots - state.active(uid)
+        if free > 0:
+            return False
+        has_waiting = has_waiting or free < 0
+    return has_waiting
 
 
 def _decode(data: bytes) -> StepRequest:
