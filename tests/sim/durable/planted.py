@@ -46,7 +46,7 @@ PLANTS = {
             ),
         ),
         changes={"pass_time": 0.1},
-        seeds=(0,),
+        seeds=(3,),
     ),
     "any-does-not-wake": Plant(
         (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
@@ -57,7 +57,7 @@ PLANTS = {
     "signal-accepted-twice": Plant(
         (Edit(steps, "send_signal", "command.token in steps.signals", "False"),),
         changes={"signal": 0.05},
-        seeds=(10,),
+        seeds=(18,),
     ),
     "ends-by-number": Plant(
         (Edit(Waiter, "completed", "key=ledger.order_of", "key=int"),), changes=_KILLS, seeds=(10,)
@@ -117,7 +117,7 @@ PLANTS = {
         (Edit(perform, "perform", "attempt.fence", "attempt.number"),), changes=_RESTORES, seeds=(1,)
     ),
     "fence-without-clock": Plant(
-        (Edit(tasks, "place_tasks", "command.first_id", "0"),), changes=_RESTORES, seeds=(0,)
+        (Edit(tasks, "place_tasks", "command.first_id", "0"),), changes=_RESTORES, seeds=(1,)
     ),
     "restored-placement-starts": Plant(
         (Edit(dispatch, "predates_restore", "bool(state.histories)", "False"),), changes=_RESTORES, seeds=(0,)
