@@ -5,12 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import Cluster, eventually
-from tests.support.work import marks
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.work import marks, pooled
+from tiflow.client.calls import job as calls_job
+from tiflow.errors import ResourceExhausted
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 WORK = str(Path(marks.__file__).parent)
+LONG_S = 20 * SLOWDOWN
 
 
 @pytest.mark.tier(2)
@@ -61,3 +64,39 @@ def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Clu
     assert not many.info().ended
     many.cancel()
     eventually(lambda: many.info().ended, within_s=30)
+
+
+@pytest.mark.tier(2)
+@pytest.mark.usefixtures("admin")
+def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp_path: Path):
+    client, notes = cluster.client(), tmp_path / "notes"
+    client.projects.set("team", tasks=1)
+    pool = client.executor(project="team", client_ttl_s=600)
+    try:
+        running = pool.submit(pooled.hold, str(notes), "call", "/nonexistent")
+        eventually(lambda: pooled.notes(notes), within_s=LONG_S)
+        refused = pool._send(abs, abs, [((1,), {})] * 2, is_wanted=True)
+        eventually(lambda: refused[0].group)
+
+        running.cancel(force=True)
+        eventually(lambda: "call-stopped" in pooled.notes(notes), within_s=LONG_S)
+
+        for future in refused:
+            future.cancel(force=True)
+        pool.shutdown(wait=False)
+        eventually(lambda: client.job(pool.id).info().ended, within_s=LONG_S)
+    finally:
+        pool.abort()
+
+
+@pytest.mark.tier(2)
+@pytest.mark.usefixtures("admin")
+def test_the_callback_of_a_refused_call_can_cancel_the_others(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(calls_job, "CANCEL_S_MAX", 2 * LONG_S)
+    client = cluster.client()
+    client.projects.set("team", tasks=1)
+    with client.executor(project="team", client_ttl_s=3 * SLOWDOWN) as pool:
+        first, second = pool._send(abs, abs, [((1,), {})] * 2, is_wanted=True)
+        first.add_done_callback(lambda _: second.cancel())
+
+        assert isinstance(second.exception(LONG_S), ResourceExhausted)

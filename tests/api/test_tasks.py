@@ -147,18 +147,42 @@ def test_the_threads_do_not_depend_on_the_functions_and_options(connected: tiflo
     assert sorted(capsys.readouterr().out.splitlines()) == sorted(f"print[0] line {number}" for number in range(30))
 
 
-def test_a_callback_that_would_wait_for_its_own_thread_is_refused(connected: tiflow.Client):
-    gate, seen = Future[int](), Future[BaseException]()
-    first, never = add.submit(gate), add.submit(seen)
+@pytest.mark.parametrize("size", [1, 5 << 20])  # another thread fetches the large result
+def test_a_callback_that_would_wait_for_its_own_thread_is_refused(connected: tiflow.Client, size: int):
+    gate, seen = Future[int](), Future[int]()
+    first, later = tiflow.task(os.urandom).submit(gate), add.submit(seen)
+    waits = [later.result, lambda: tiflow.gather([later]), lambda: tiflow.wait([later])]
 
     def wait(_: object) -> None:
-        with pytest.raises(RuntimeError, match="cannot wait for another call") as caught:
-            never.result()
+        for one in waits:
+            with pytest.raises(RuntimeError, match="cannot wait for another call") as caught:
+                one()
         seen.set_exception(caught.value)
 
     first.add_done_callback(wait)
-    gate.set_result(1)
-    assert isinstance(never.exception(LONG_S), RuntimeError)
+    gate.set_result(size)
+    try:
+        assert isinstance(later.exception(LONG_S), RuntimeError)
+    finally:
+        seen.cancel()
+
+
+def test_the_stream_is_not_reopened_for_jobs_that_have_ended(connected: tiflow.Client, monkeypatch):
+    """A deleted job is looked up in the metadata database, whose outage would delay the results of the others."""
+    requests, stream = [], connected._masters.stream
+
+    def noting(request, **options):
+        requests.append(request)
+        return stream(request, **options)
+
+    monkeypatch.setattr(connected._masters, "stream", noting)
+    ended, stays = tiflow.task(abs).submit(1), add.submit(1)
+    tiflow.gather([ended, stays], LONG_S)
+
+    connected.job(ended.job.id).cancel()
+
+    eventually(lambda: ended.job.last_error)
+    assert [uid for uid, _ in requests[-1]().jobs] == [stays.job.uid]
 
 
 def test_a_method_is_submitted_through_its_class():

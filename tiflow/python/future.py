@@ -49,6 +49,9 @@ class Future(standard.Future[T]):
         """
         return super().cancel()
 
+    def _check_may_wait(self) -> None:
+        """Raise RuntimeError if a wait in this thread would never end."""
+
     def __await__(self) -> Generator[Any, None, T]:
         """Wait for the result in a coroutine."""
         return self._awaited().__await__()

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
 from tiflow.errors import Canceled
-from tiflow.python.future import ANSWER_S, HasFuture, JobFuture, seconds_of
+from tiflow.python.future import ANSWER_S, Future, HasFuture, JobFuture, seconds_of
 from tiflow.python.runner import replay_runner
 
 T = TypeVar("T")
@@ -130,6 +130,8 @@ def _in_time(left: dict[Any, Any], timeout_s: float | None) -> Iterator[standard
 
     The caller removes the yielded futures from `left`.
     """
+    if timeout_s is None:
+        _check_may_wait(left)
     try:
         yield from standard.as_completed(left, timeout_s)
     except TimeoutError:
@@ -140,6 +142,12 @@ def _in_time(left: dict[Any, Any], timeout_s: float | None) -> Iterator[standard
         yield from standard.as_completed([future for future in jobs if future.running() or future.done()])
         if left:
             raise
+
+
+def _check_may_wait(futures: Iterable[Any]) -> None:
+    for future in futures:
+        if isinstance(future, Future):
+            future._check_may_wait()
 
 
 def _with_progress(

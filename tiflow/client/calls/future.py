@@ -121,8 +121,8 @@ class CallFuture(InputFuture):
 
     def exception(self, timeout: Any = None) -> BaseException | None:
         timeout_s = seconds_of(timeout)
-        if timeout_s is None and not self.done():
-            self.queue.check_may_wait()
+        if timeout_s is None:
+            self._check_may_wait()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while not self.done() and time.monotonic() < until_s:  # in steps, so that Ctrl-C is noticed
             with suppress(TimeoutError, CancelledError):
@@ -133,6 +133,10 @@ class CallFuture(InputFuture):
         if (unread := vars(self).pop("_unread", None)) is not None:
             self.queue.unread.remove(unread)
         return error
+
+    def _check_may_wait(self) -> None:
+        if not self.done():
+            self.queue.check_may_wait()
 
     async def _awaited(self) -> Any:
         """Canceling the coroutine also cancels the call, unless the call is known to be running."""

@@ -120,7 +120,7 @@ class CallsJob:
         self._unsent: deque[list[_Draft]] = deque()  #: requests, of which the first may have taken effect
         self._droppable: set[str] = set()
         self._kept_groups = self._kept_bytes = 0
-        self._to_cancel: list[tuple[str, int]] = []
+        self._to_cancel: set[tuple[str, int]] = set()
         self._added = 0  #: number of groups that the masters have
         self._call_count = 0  #: by which output is numbered
         self._shown_reasons: set[str] = set()
@@ -150,7 +150,7 @@ class CallsJob:
             return
         del group.futures[future.index]
         if future.cancelled():
-            self._to_cancel.append((group.name, future.index))
+            self._to_cancel.add((group.name, future.index))
             self._link.wake()
         if group.futures:
             return
@@ -185,7 +185,7 @@ class CallsJob:
             for future in futures:
                 self._queue.finish(future, Canceled(f"the call is stopped, but may have started: {error}"))
             with self._lock:
-                self._to_cancel += sent
+                self._to_cancel.update(sent)
                 self._link.wake()
 
     # ---- sending
@@ -232,17 +232,19 @@ class CallsJob:
             self._show_why_calls_wait()
             return
         self._ready_s = time.monotonic()
+        unsent = {draft.group.name for drafts in self._unsent for draft in drafts}
         with self._lock:
-            to_cancel, sends, seals = self._to_cancel.copy(), self.pending and self._has_room(), self._must_seal()
+            to_cancel = {call for call in self._to_cancel if call[0] not in unsent}  # those that the masters have
+            sends, seals = self.pending and self._has_room(), self._must_seal()
             if seals:
                 self.accepts_calls = False
-        if self._unsent:  # first, because a call cannot be canceled before the masters have it
-            self._add_groups()
-        elif to_cancel:
+        if to_cancel:  # first, because this may make room in a quota
             for name, start, stop in _ranges(to_cancel):
                 self._link.call(api.CancelTasks(self.uid, name, start, stop, force=True))
             with self._lock:
-                del self._to_cancel[: len(to_cancel)]
+                self._to_cancel -= to_cancel
+        elif self._unsent:
+            self._add_groups()
         elif sends:
             self._send_pending()
         elif seals:
@@ -352,7 +354,8 @@ class CallsJob:
         except Rejected as error:
             now_s = time.monotonic()
             self._refused_s = min(self._refused_s, now_s)
-            if isinstance(error, ResourceExhausted) and now_s < self._refused_s + self._link.ttl_s:
+            is_wanted = any(draft.group.futures for draft in drafts)  # not all calls were canceled
+            if is_wanted and isinstance(error, ResourceExhausted) and now_s < self._refused_s + self._link.ttl_s:
                 self._ready_s = now_s + QUOTA_RETRY_S
                 return
             kept, refused = drop, self._take_refusal(drafts, error)
@@ -378,9 +381,7 @@ class CallsJob:
         refused, self._added = drafts[info.added - self._added :], info.added
         if len(drafts) > 1:
             return refused
-        for draft in refused:
-            for call in draft.calls:
-                self._queue.finish(call.future, error)
+        self._queue.finish_all([call.future for draft in refused for call in draft.calls], error)
         return []
 
     # ---- reading

@@ -52,7 +52,7 @@ class Link:
         self._watch = Stop()  #: ends the current stream
         self._is_following = False  #: whether that stream has delivered all that was there when it was opened
         self._is_outdated = False  #: whether the jobs have changed since it was opened
-        self.reader = _start(self._read)
+        self.receivers = {_start(self._read)}  #: the threads on which further results depend
 
     # ---- the caller holds the lock, as when it creates the link
 
@@ -125,11 +125,13 @@ class Link:
             while self._fetching_bytes and self._fetching_bytes + size_bytes > FETCH_BYTES_MAX:
                 self._changed.wait()
             self._fetching_bytes += size_bytes
+            self.receivers.add(threading.current_thread())
         try:
             yield
         finally:
             with self.lock:
                 self._fetching_bytes -= size_bytes
+                self.receivers.remove(threading.current_thread())
                 self._changed.notify_all()
 
     # ---- the senders
@@ -197,7 +199,8 @@ class Link:
 
     def _follow(self, jobs: dict[int, Any]) -> None:
         def request() -> api.WatchCalls:
-            return api.WatchCalls(tuple((uid, job.reader.next_row) for uid, job in jobs.items()), own_task())
+            rows = tuple((uid, job.reader.next_row) for uid, job in jobs.items() if job.last_error is None)
+            return api.WatchCalls(rows, own_task())
 
         for update in self.client._masters.stream(request, moves=True, stop=self._watch):
             self._answered_s = time.monotonic()

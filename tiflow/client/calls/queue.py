@@ -142,6 +142,11 @@ class Queue:
         if self._claim([future]):
             self._resolve(future, outcome)
 
+    def finish_all(self, futures: Sequence[CallFuture], error: BaseException) -> None:
+        """End futures together, so that the callback of one does not wait to cancel the others."""
+        for future in self._claim(futures):
+            self._resolve(future, error)
+
     def fail(self, job: CallsJob, error: BaseException) -> None:
         """End the calls of a job that cannot continue. Calls that wait for their turn in that job end, too."""
         with self._lock:
@@ -207,7 +212,7 @@ class Queue:
 
     def check_may_wait(self) -> None:
         """Raise RuntimeError if this thread would wait for itself."""
-        if self._link is not None and self._link.reader is threading.current_thread():
+        if self._link is not None and threading.current_thread() in self._link.receivers:
             raise RuntimeError(
                 "the callback of a future cannot wait for another call, because its thread receives all results; "
                 "use add_done_callback for that call, too"

@@ -4,6 +4,7 @@ The logs (`exec.data.logs`) have the complete output; this is only the newest pa
 """
 
 import asyncio
+import time
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator
 
@@ -20,13 +21,13 @@ class Piece(Struct, frozen=True, gc=False):
     index: int
     stream: str  #: stdout or stderr
     data: bytes
-    end: int  #: total output for the reader on this executor up to the end of this piece, in bytes
+    end: int  #: position after this piece, which grows with each byte for the reader on this executor
 
 
 class _Output:
     def __init__(self) -> None:
         self.pieces: deque[Piece] = deque()
-        self.end = 0
+        self.end = time.time_ns()  # beyond the positions of output that was dropped, or lost in a restart
         self.kept_bytes = 0
         self.changed = asyncio.Event()
 
@@ -36,10 +37,15 @@ class RecentOutput:
 
     def __init__(self) -> None:
         self._outputs: OrderedDict[str, _Output] = OrderedDict()  #: by reader, least recently written first
+        self._began = asyncio.Event()  #: pulses when a reader gets its first output
 
     def add(self, reader: str, group: str, index: int, stream: str, data: bytes) -> None:
         """Add output of a task."""
-        output = self._outputs.setdefault(reader, _Output())
+        if reader not in self._outputs:
+            self._outputs[reader] = _Output()
+            self._began.set()
+            self._began.clear()
+        output = self._outputs[reader]
         self._outputs.move_to_end(reader)
         output.end += len(data)
         output.kept_bytes += len(data)
@@ -57,7 +63,8 @@ class RecentOutput:
             if output is None:
                 if not follow:
                     return
-                output = self._outputs.setdefault(reader, _Output())
+                await self._began.wait()  # anybody can ask for any name, so reading must store nothing
+                continue
             changed = output.changed  # taken before the pieces are read, so that no later piece is missed
             for piece in [piece for piece in output.pieces if piece.end > position]:
                 yield piece
