@@ -221,6 +221,26 @@ def test_a_pool_keeps_the_code_of_its_start(cluster: Cluster, project: Path, mon
         assert pool.submit(version).result() == (1, True)
 
 
+@pytest.mark.parametrize("padding_bytes", [0, 40_000])
+def test_calls_run_the_modules_that_this_process_has_imported(cluster: Cluster, project, monkeypatch, padding_bytes):
+    name = f"edited_{padding_bytes}"
+    text = f"def version(): return {{}}\n# {os.urandom(padding_bytes).hex()}"
+    write({f"{name}.py": text.format(1)})
+    monkeypatch.syspath_prepend(project)
+    edited = importlib.import_module(name)
+
+    with cluster.client():
+        version = tiflow.task(edited.version)
+        assert version.submit().result() == 1
+        write({f"{name}.py": text.format(22)})
+        assert tiflow.gather([version.submit(), version.options(isolated=True).submit(), version.start()]) == [1] * 3
+
+        version = tiflow.task(importlib.reload(edited).version)
+        assert version.submit().result() == 22
+        os.remove(f"{name}.py")  # as on a machine of its own
+        assert version.options(isolated=True).submit().result() == 22
+
+
 def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project: Path):
     write({"job.toml": 'argv = ["./run.sh"]\nworking-dir = "."\nresult = "stdout"', "run.sh": "echo 1"})
     client = cluster.client()

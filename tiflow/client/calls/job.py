@@ -315,7 +315,7 @@ class CallsJob:
             more = len(call.arguments) + 16 + 100 * len(call.blobs)
             if draft is None:
                 more += len(call.function) + 200 * len(call.template.group.attachments)
-                more += len(call.template.group.work.initializer) + 2_000  # type: ignore[union-attr]
+                more += len(call.template.group.work.initializer) + 5_000  # type: ignore[union-attr]
                 is_full = len(drafts) == api.ADDED_GROUPS_MAX
             else:
                 if call.function not in draft.functions:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tiflow.client.shipping import program
 from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
-from tiflow.client.shipping.ship import ship
+from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import calls, versions
 from tiflow.python.specs import current_directory, group_spec
@@ -55,20 +55,22 @@ class Templates:
         place = current_directory(), *sys.path
         own_path = self._paths.get(place) or _remember(self._paths, place, program.import_path())
         current = program.current(own_path)
-        files_key = project, place, current.id, repr((files, _versions_of(files.get("inputs", ())))) if files else ""
+        path = own_path if self.path is None else self.path
+        modules = b"" if files.get("working_dir") else program.packed_modules(path)
+        versions_of_files = repr((files, _versions_of(files.get("inputs", ())))) if files else ""
+        files_key = project, place, current.id, modules, versions_of_files
         key = name, files_key, repr(options)
         template = self._complete.get(key)
-        if template is not None and (template.upload is None or template.upload.error is None):
+        if template is not None and _is_usable(template.upload, files):
             return template
         shipped = self._shipped.get(files_key)
-        if shipped is None or (shipped[1] is not None and shipped[1].error is not None):
+        if shipped is None or not _is_usable(shipped[1], files):
             if self.initializer is not None:  # as in a process pool, other calls must not see what it has done
                 current = replace(current, id="")
-            path = own_path if self.path is None else self.path
             work = Python(
                 "", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON
             )
-            shipped = _remember(self._shipped, files_key, self._ship(work, project, files))
+            shipped = _remember(self._shipped, files_key, self._ship(work, project, files, modules))
         base, upload = shipped
         others = {key: value for key, value in options.items() if key not in (*_SHIPPED, "concurrency")}
         group = with_call_options(base, others, current_directory())
@@ -78,14 +80,25 @@ class Templates:
         check_group(replace(group, work=any_call, items=items_encode([None])))
         return _remember(self._complete, key, Template(name, group, upload, options.get("output") != "log"))
 
-    def _ship(self, work: Python, project: str, files: Mapping[str, Any]) -> tuple[GroupSpec, Upload | None]:
+    def _ship(
+        self, work: Python, project: str, files: Mapping[str, Any], modules: bytes
+    ) -> tuple[GroupSpec, Upload | None]:
         upload, attachments = Upload(self.blobs, project, is_deferred=True), Attachments()
         if self.initializer is not None:
             pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
             work = replace(work, initializer=attachments.encode(pickled))
         group = group_spec("any", work, files, directory=current_directory(), attachments=attachments.result())
-        group = ship(group, upload)
+        group = ship(with_modules(group, modules, upload), upload)
         return group, upload if group.attachments else None
+
+
+def _is_usable(upload: Upload | None, files: Mapping[str, Any]) -> bool:
+    """A working directory is not sent again just in case, because its files may have been edited since."""
+    if upload is None:
+        return True
+    if upload.error is not None:
+        return False
+    return bool(files.get("working_dir")) or not upload.may_have_expired()
 
 
 def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:

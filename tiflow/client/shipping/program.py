@@ -108,7 +108,7 @@ def stored(data: bytes, upload: Upload) -> tuple[bytes | Blob, tuple[Attachment,
     """Return encoded code as `Python.code`, and the attachments that it needs. Raises the errors of `upload`."""
     if len(data) <= CODE_INLINE_BYTES_MAX:
         return data, ()
-    blob = upload.add(data) if upload.dry_run else _kept_blob(data, upload)
+    blob = upload.add(data) if upload.dry_run or upload.is_deferred else _kept_blob(data, upload)
     return blob, (Attachment(blob),)
 
 

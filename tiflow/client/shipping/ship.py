@@ -23,18 +23,23 @@ def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
 
 
 def _ship_of_job(group: GroupSpec, upload: Upload) -> GroupSpec:
-    """A job outlives its client, so it brings the modules of this program. Later edits then do not affect it."""
+    """A job brings the modules of this program, so later edits do not affect it."""
     work = group.work
     if not isinstance(work, Python) or work.code or work.program != program.current(work.path):
         return ship(group, upload)
     # a function of another module, with plain arguments, has nothing to do with the modules of this program
     needs_modules = work.python or group.setup or program.has_imported(work.function.partition(":")[0])
     if needs_modules and not (group.files and group.files.working_dir):
-        modules = program.packed_modules(work.path)
-        if modules:
-            stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
-            group = replace(group, work=replace(work, code=stored), attachments=group.attachments + attachments)
+        group = with_modules(group, program.packed_modules(work.path), upload)
     return ship(group, upload)
+
+
+def with_modules(group: GroupSpec, modules: bytes, upload: Upload) -> GroupSpec:
+    """Return a group of Python tasks that brings `modules`, which come from `program.packed_modules`."""
+    if not modules:
+        return group
+    stored, attachments = program.stored(code.encode("", b"", b"", modules), upload)
+    return replace(group, work=replace(group.work, code=stored), attachments=group.attachments + attachments)
 
 
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:

@@ -35,7 +35,7 @@ class Upload:
         self.leases: list[Lease] = []
         self.used: list[object] = []  #: handles that must last as long
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
-        self.dry_run, self._is_deferred = dry_run, is_deferred
+        self.dry_run, self.is_deferred = dry_run, is_deferred
         self.is_flushed = False  #: whether `flush` has succeeded
         self._lock, self._flush_lock = threading.RLock(), threading.Lock()
         self._known: set[Blob] = set()
@@ -54,7 +54,11 @@ class Upload:
 
     def another(self) -> "Upload":
         """Return an empty upload for the same project."""
-        return Upload(self.blobs, self.project, is_deferred=self._is_deferred)
+        return Upload(self.blobs, self.project, is_deferred=self.is_deferred)
+
+    def may_have_expired(self) -> bool:
+        """Whether the cluster may have removed the blobs, for example while this machine slept."""
+        return any(map(self.blobs.leases.may_have_expired, self.leases))
 
     def add(self, *parts: Any, name: str = "") -> Blob:
         """Add the concatenation of buffers, which may change afterwards. `name` is for progress and errors."""
@@ -102,7 +106,7 @@ class Upload:
 
     def _pass_on(self, blobs: dict[Blob, Read], name: str) -> None:
         """Send blobs, or copy them for `flush`."""
-        if self._is_deferred:
+        if self.is_deferred:
             with self._lock:
                 self._batches.append(({blob: self._copy(blob, read) for blob, read in blobs.items()}, name))
         else:
