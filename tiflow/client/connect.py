@@ -140,10 +140,10 @@ def current_client() -> Client:
 
 
 def _close_with_task(client: Client) -> None:
-    """A task ends like a script: it waits for its calls, unless it has failed. A client that a module or `setup` has
-    connected lasts as long as the worker process."""
+    """The calls of a client that a module or `setup` has connected last as long as the worker process."""
     if running.group is not None and not running.is_importing:
-        running.at_end_of_task.push(lambda _kind, error, _trace: client._close_after(error))
+        client._is_of_tasks = True
+        client._end_with_task()
 
 
 def put(value: T, *, project: str = "") -> Ref[T]:

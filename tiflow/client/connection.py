@@ -28,6 +28,7 @@ from tiflow.client.contexts import Context
 from tiflow.client.job_waiter import JobWaiter
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
+from tiflow.python import running
 from tiflow.python.runner import serves_coroutine
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_executors import ExecutorChannels
@@ -124,6 +125,8 @@ class Connection:
         self._own_calls: Any = None
         self._lock = threading.RLock()
         self._task = own_task()
+        self._is_of_tasks = False  #: whether a task has connected, and not a script, a module or `setup`
+        self._awaits_end_of_task = False
         self._blocks = 0  #: open `with` blocks
         self._is_closed = False
         after_fork(self._leave_work_to_parent)
@@ -219,6 +222,25 @@ class Connection:
         else:
             with suppress(FailedPrecondition):  # the dropped jobs are named on stderr, and `error` matters more
                 self._close(cancels_calls=True, cancels_jobs=False)
+
+    def _end_with_task(self) -> None:
+        """Let the current task end like a script: it waits for its calls, unless it has failed."""
+        if self._is_of_tasks and not self._awaits_end_of_task:
+            self._awaits_end_of_task = True
+            running.at_end_of_task.push(lambda _kind, error, _trace: self._close_after_task(error))
+
+    def _close_after_task(self, error: BaseException | None) -> None:
+        """Release all that the task has used. A cache may keep the client for later tasks, which connect it again."""
+        stays_usable = not self._is_closed and self._local is None
+        try:
+            self._close_after(error)
+        finally:
+            self._awaits_end_of_task = False
+            _main_stack[:] = [entry for entry in _main_stack if entry.connection is not self]
+            if stays_usable:
+                self._is_closed = False
+                if self._own_calls is not None:
+                    self._own_calls.reopen()
 
     def _make_current(self, *, is_block: bool = False) -> None:
         entry = _Entry(self, is_block, _is_in_coroutine(), weakref.WeakSet())

@@ -33,10 +33,11 @@ SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in 
 DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
 
 _LOOK_UP = frozenset({"eval", "exec", "globals"})  #: builtins that find a global by a name in a string
-_MAIN_LOOK_UP = _LOOK_UP | {"__main__", "modules"}
+_MAIN_LOOK_UP = _LOOK_UP | {"__main__", "modules", "import_module"}
 #: modules and functions that load pickles, which may name any definition of the script
 _UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
 _LOADS = frozenset({"load", "loads", "Unpickler"})
+_UNPICKLING = frozenset({"read_pickle", "allow_pickle", "shelve"})  #: the same for pandas, numpy and shelve
 _ARGV = frozenset({"argv", "parse_args", "parse_known_args"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
 _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
@@ -64,6 +65,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._names: set[str] = set()  #: the variables and attributes that functions of the script use
         self._quoted: set[str] = set()  #: the names that these functions look up, as in `eval("LIMIT * 2")`
         self._has_unpickler = False  #: see `is_unpickler`
+        self._has_definitions = False  #: whether all definitions of the script were pickled
         self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
         self.generators: list[object] = []  #: of random numbers, that were copied
@@ -72,6 +74,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Refer to the objects that `first` has pickled, instead of copying them."""
         self.memo, self.globals_ref, self._globals = first.memo, dict(first.globals_ref), first._globals
         self._owners, self._names, self.used = [*first._owners], {*first._names}, {**first.used}
+        self._has_definitions = first._has_definitions
         if _SUBCLASSES not in first._names:
             self._classes = [*first._classes]
 
@@ -101,7 +104,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             named = self._main.keys() & self._quoted - self.used.keys()
             self.dump(_OtherGlobals({name: self._main[name] for name in sorted(named)}, BoundedPickler))
         # The strings in the script's code may be private, so only a call that can look up any name gets all of it.
-        if self._quoted & _MAIN_LOOK_UP or self._loads_pickles():
+        if not self._has_definitions and (self._quoted & _MAIN_LOOK_UP or self._loads_pickles()):
+            self._has_definitions = True
             others = {name: one for name, one in self._main.copy().items() if name not in self.used}
             self.dump(_OtherGlobals({name: one for name, one in others.items() if _is_definition(one)}, _CodePickler))
         if self._names & _ARGV:
@@ -109,9 +113,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _loads_pickles(self) -> bool:
         """Whether the pickled code names a function such as `pickle.load`, also through an alias of its module."""
-        if self._has_unpickler or "read_pickle" in self._names:
-            return True
         modules = {value.__name__ for value in self.used.values() if type(value) is ModuleType}
+        if self._has_unpickler or (self._names | self._quoted | modules) & _UNPICKLING:
+            return True
         return bool(self._names & _LOADS and (self._names | modules) & _UNPICKLERS)
 
     def reducer_override(self, obj: Any) -> Any:
@@ -219,8 +223,11 @@ def _quoted_names(code: CodeType, docstring: str | None) -> frozenset[str]:
     if names & _LOOK_UP:
         instructions = chain.from_iterable(map(dis.get_instructions, codes))
         builtins = _LOOK_UP & {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
-    found: set[str] = set()
-    uses_main = "__main__" in names or ("modules" in names and ("__main__" in strings or "__name__" in names))
+    found = set(re.findall(r"__main__(?:[.:]| import )(\w+)", text))  # for logging, mock, timeit and the like
+    if any(isinstance(const, tuple) and "allow_pickle" in const for one in codes for const in one.co_consts):
+        found.add("allow_pickle")  # the names of keyword arguments are a tuple
+    finds_modules = not names.isdisjoint(("modules", "import_module"))
+    uses_main = "__main__" in names or (finds_modules and ("__main__" in strings or "__name__" in names))
     if uses_main:
         found |= names | strings
     if "globals" in builtins:

@@ -1,6 +1,8 @@
 """Calls that submit calls themselves."""
 
+import functools
 import os
+from typing import Any
 
 import tiflow
 
@@ -18,3 +20,17 @@ def submit_and_leave(path: str, connects: bool) -> None:
     if connects:
         tiflow.connect()
     tiflow.task(os.mkdir).submit(path)
+
+
+@functools.cache
+def _kept() -> tuple[Any, Any, Any]:
+    client = tiflow.connect()
+    return client, client.executor(), client.put(bytes(100_000))
+
+
+def submit_with_kept_client(path: str) -> tuple[int, int]:
+    """Like `submit_and_leave`, with a client, an executor and a value that an earlier call may have made."""
+    client, executor, value = _kept()
+    size = client.executor().submit(len, value).result()
+    executor.submit(os.mkdir, path)
+    return os.getpid(), size

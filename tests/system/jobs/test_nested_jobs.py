@@ -10,7 +10,7 @@ import pytest
 import tiflow
 from tests.support.calls import start
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
-from tests.support.work.nested import submit_and_leave, tree
+from tests.support.work.nested import submit_and_leave, submit_with_kept_client, tree
 
 LONG_S = 60 * SLOWDOWN
 
@@ -56,6 +56,17 @@ def test_the_calls_that_a_task_submits_end_before_the_task(cluster: Cluster, tmp
 
         assert (tmp_path / name).is_dir()
     assert [job.state for job in client.jobs(labels={"function": "mkdir"})] == ["succeeded"] * 2
+
+
+@pytest.mark.tier(2)
+def test_a_client_in_a_cache_serves_later_tasks_whose_calls_end_before_them(cluster: Cluster, tmp_path: Path):
+    client, results = cluster.client(), []
+    for name in "abc":
+        results.append(start(client, submit_with_kept_client, str(tmp_path / name)).result(LONG_S))
+
+        assert (tmp_path / name).is_dir()
+    assert len(set(results)) < 3, "no process was used twice"
+    assert {size for _, size in results} == {100_000}
 
 
 @pytest.mark.tier(2)

@@ -72,6 +72,7 @@ class ClusterRunner:
         """
         check_imported()
         self._check_open(queue)
+        self.client._end_with_task()
         name = name_of(named)
         project = options.get("project") or project_in(options.get("id", ""), self.client.project) or DEFAULT_PROJECT
         call_options = {key: value for key, value in options.items() if key not in JOB_KINDS}
@@ -147,6 +148,14 @@ class ClusterRunner:
                 queue.close()
             for queue in queues:
                 queue.join()
+
+    def reopen(self) -> None:
+        """Accept calls again after `close`, except those of executors that were shut down."""
+        with self.lock:
+            self._refusal, self._is_closing = "", False
+            for queue in self._queues:
+                queue.is_closed = queue.refusal is not None
+                queue.templates.clear()  # their blobs were released
 
     def is_closed(self) -> bool:
         return bool(self._refusal)

@@ -78,6 +78,10 @@ class Templates:
         check_group(replace(group, work=any_call, items=items_encode([None])))
         return _remember(self._complete, key, Template(name, group, upload, options.get("output") != "log"))
 
+    def clear(self) -> None:
+        self._shipped.clear()
+        self._complete.clear()
+
     def _ship(self, work: Python, project: str, files: Mapping[str, Any]) -> tuple[GroupSpec, Upload | None]:
         upload, attachments = Upload(self.blobs, project, is_deferred=True), Attachments()
         if self.initializer is not None:
