@@ -469,10 +469,12 @@ def test_the_steps_of_an_isolated_workflow_have_new_processes():
 def test_a_step_can_only_name_the_directory_of_its_workflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "own").touch()
     monkeypatch.chdir(tmp_path)
-    listed = tiflow.task(os.listdir)
+    monkeypatch.setenv("HOME", str(tmp_path.parent))  # the executors have another one
+    listed, in_home = tiflow.task(os.listdir), f"~/{tmp_path.name}"
 
     @tiflow.workflow(working_dir=".", env={"PYTHONPATH": str(REPOSITORY)})
     def job():
+        assert listed.options(working_dir=in_home)() == ["own"]
         return listed.options(working_dir=".")(), str(listed.options(working_dir="other").submit().exception())
 
     files, error = job.start().result(timeout=LONG_S)

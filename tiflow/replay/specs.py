@@ -76,6 +76,10 @@ def _check_files(sent: Files, function: str, options: Mapping[str, Any]) -> None
     if directory := options.get("working_dir"):
         # a path such as `Path(__file__).parent` names the copy in this process
         candidates = {os.path.normpath(os.path.join(base, directory)) for base in (sent.base, os.getcwd())}
+        if directory.startswith("~"):  # only the client knows its home directory
+            below_home = os.path.normpath("/" + directory.partition("/")[2]).rstrip("/")
+            if sent.working_dir.endswith(below_home):
+                candidates.add(sent.working_dir)
         if not sent.working_dir or candidates.isdisjoint((sent.working_dir, running.working_dir)):
             raise InvalidField("working_dir", reason, directory)
     if any(pattern not in sent.inputs for pattern in options.get("inputs", ())):
