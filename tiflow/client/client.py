@@ -96,7 +96,7 @@ class Client(Connection):
     def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
         """Store a workflow with its code in the cluster, as a schedule with the name of the function.
 
-        With the option `cron` it starts by itself; `function` starts it with arguments. This replaces the previous
+        With the option `cron` it runs on a schedule; `function` starts it with arguments. This replaces the previous
         version and its settings, but a paused schedule stays paused. Jobs that have started keep their code.
 
         Args:

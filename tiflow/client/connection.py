@@ -92,7 +92,7 @@ class Connection:
         self._identity = (token, cert_path, context) if token or cert_path or context else ()
         self._has_rival = False  #: whether this process had used other credentials before these became current
         self.context = name  #: name of the context in use; "": none
-        #: the current project, from TIFLOW_PROJECT or the context; "": that of the token, or else `default`
+        #: the current project, from TIFLOW_PROJECT or the context; "": the token's project, or else `default`
         self.project = chosen.project
         addresses = chosen.master_addrs
         paths = {"ca_path": chosen.ca_path, "cert_path": chosen.cert_path, "key_path": chosen.key_path}
@@ -230,7 +230,7 @@ class Connection:
             running.at_end_of_task.push(lambda _kind, error, _trace: self._close_after_task(error))
 
     def _close_after_task(self, error: BaseException | None) -> None:
-        """Release all that the task has used. A cache may keep the client for later tasks, which connect it again."""
+        """Release what the task has used. A cache may keep the client for later tasks, which connect it again."""
         stays_usable = not self._is_closed and self._local is None
         try:
             self._close_after(error)
@@ -401,7 +401,7 @@ def _lend(connection: Connection, *, is_unrelated: bool) -> Connection:
 
 
 def _is_usable(connection: Connection) -> bool:
-    """A worker process runs many tasks, and the connection that one task has left open is not that of the next."""
+    """A worker process runs many tasks, and a task must not inherit the connection that another one has left open."""
     return not connection._is_closed and connection._task == own_task()
 
 

@@ -60,7 +60,7 @@ class JobWaiter:
                 for future in asked:
                     if future.running() or future.done() or not ended:  # a reply has only some of the ended jobs
                         future.asked.set()
-            except Exception as error:  # noqa: BLE001  nobody else would end the futures
+            except Exception as error:  # noqa: BLE001  otherwise the futures would never end
                 for uid in request.uids:
                     fail(self._take(uid), error)
 

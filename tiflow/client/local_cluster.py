@@ -104,7 +104,7 @@ class LocalCluster:
 
 
 def _unfinished_jobs(masters: MasterChannel) -> list[JobInfo]:
-    """The job that holds the calls of another process stays open while it has none, and then does not count."""
+    """The job that holds the calls of another process stays open without calls, and then does not count."""
     jobs = find_jobs(masters, _UNFINISHED, LIST_MAX, 0)
     return [job for job in jobs if job.type != "calls" or job.total > job.succeeded + job.failed + job.canceled]
 

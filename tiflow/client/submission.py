@@ -42,7 +42,7 @@ ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones sh
 
 
 class Arguments(NamedTuple):
-    """An item that stands for all arguments of a call. Any other item is the only argument."""
+    """An item that holds all arguments of a call. Any other item is the only argument."""
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]

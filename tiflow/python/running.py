@@ -73,7 +73,7 @@ class CurrentAttempt(NamedTuple):
 
 current: CurrentAttempt | None = None  #: while a workflow or a step runs; other tasks have environment variables
 is_importing = False  #: whether this is a worker process that is importing a user's modules
-group: GroupSpec | None = None  #: in a worker process: that of the current task
+group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too

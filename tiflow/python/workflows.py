@@ -21,7 +21,7 @@ PLAIN_BYTES_MAX = 4 << 10
 NAME_CHARS_MAX = 60
 
 _found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
-_inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns those of what is being loaded
+_inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns an input of the loaded pickle
 
 
 class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):

@@ -20,7 +20,7 @@ _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.ga
 
 
 class StepFuture(Input, Future[Any]):
-    """What `submit` returns in a workflow. Its state is that of the recorded step, so the fields of the standard
+    """What `submit` returns in a workflow. Its state comes from the recorded step, so the fields of the standard
     class are left out, and code that needs them fails."""
 
     def __init__(self, waiter: "Waiter", number: int) -> None:

@@ -77,7 +77,7 @@ class Workflow(Function, Generic[P, T]):
         """Check that this workflow can run now, and return the replay of the calling workflow, if there is one."""
         self.check_outermost()
         own, declared = self.explicit_options, self._origin.explicit_options
-        # the schedule of the decorator is meant for `deploy`, and does not prevent a further run
+        # the schedule of the decorator is meant for `deploy`, and does not prevent another run
         check_options(
             {name: own.get(name) for name in SCHEDULE_KINDS if own.get(name) != declared.get(name)}, WORKFLOW
         )

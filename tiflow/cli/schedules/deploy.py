@@ -42,7 +42,7 @@ def deploy(file: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
     """Deploy the workflows of a Python file, or a job file with a schedule.
 
     A Python file is imported, and each function with @tiflow.workflow is stored with a copy of its code. With
-    cron=... it starts by itself; `tiflow job run NAME` starts it with arguments.
+    cron=... it runs on a schedule; `tiflow job run NAME` starts it with arguments.
 
     A job file needs the key cron, and may have timezone, overlap and missed. The options override these keys.
 

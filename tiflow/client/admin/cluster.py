@@ -34,7 +34,7 @@ class Admin:
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
-        self.audit = Audit(masters)  #: who has done what; see `Audit`
+        self.audit = Audit(masters)  #: the audit log; see `Audit`
 
     def whoami(self) -> Principal:
         """Return the name, the role and the projects of this client."""

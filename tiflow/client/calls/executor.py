@@ -36,7 +36,7 @@ T = TypeVar("T")
 class Executor(standard.Executor):
     """Runs calls on the cluster, as a `ProcessPoolExecutor` runs them on one machine. Thread-safe.
 
-    The calls are those of `Task.submit`. A task keeps its options, which win over the options of the executor.
+    It makes the same calls as `Task.submit`. A task keeps its options, which win over the options of the executor.
     """
 
     def __init__(

@@ -172,7 +172,7 @@ class CallFuture(InputFuture):
                     self._result = self._decode(encoded)
 
     def cancel(self, force: bool = False) -> bool:
-        """Without `force`, True means that the call never runs. Only the leader knows that of a call that was sent.
+        """Without `force`, True means that the call never runs. Only the leader can promise this for a sent call.
 
         The callbacks of an event loop, through which `asyncio.wrap_future` cancels, must not wait for the leader.
         There, a sent call is stopped unless it is known to be running, and the answer is False.

@@ -171,7 +171,7 @@ class CallsJob:
     # ---- for the user's threads
 
     def cancel_waiting(self, futures: Sequence[CallFuture]) -> None:
-        """Ask the leader to cancel those of the sent calls that have not started."""
+        """Ask the leader to cancel the sent calls that have not started."""
         sent = {(future.group.name, future.index): future for future in futures}
         try:
             for name, start, stop in _ranges(sent):

@@ -50,7 +50,7 @@ class Link:
         self._senders = self._fetching_bytes = 0
         self._answered_s = time.monotonic()
         self._watch = Stop()  #: ends the current stream
-        self._is_following = False  #: whether that stream has delivered all that was there when it was opened
+        self._is_following = False  #: whether that stream has delivered the outcomes that existed at its start
         self._is_outdated = False  #: whether the jobs have changed since it was opened
         self.reader = _start(self._read)
 

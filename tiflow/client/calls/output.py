@@ -20,7 +20,7 @@ from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import Stop
 from tiflow.spec.packages import BUILDING
 
-EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
+EXECUTORS_MAX = 64  #: executors whose output is printed; other output is only in the logs
 GROUPS_MAX = 10_000  #: the same for groups; the newest ones are printed
 PREPARATIONS_MAX = 10  #: lines about what executors prepare
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters

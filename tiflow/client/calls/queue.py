@@ -181,7 +181,7 @@ class Queue:
                     self._wake()
 
     def cancel(self, futures: Sequence[CallFuture], *, force: bool = False) -> None:
-        """Cancel those of the calls that have not started, or with `force` all of them."""
+        """Cancel the calls that have not started, or with `force` all of them."""
         sent: defaultdict[CallsJob, list[CallFuture]] = defaultdict(list)
         with self._lock:
             claimed = self._claim([future for future in futures if force or future.group is None])

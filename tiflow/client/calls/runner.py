@@ -150,7 +150,7 @@ class ClusterRunner:
                 queue.join()
 
     def reopen(self) -> None:
-        """Accept calls again after `close`, except those of executors that were shut down."""
+        """Accept calls again after `close`, except from executors that were shut down."""
         with self.lock:
             self._refusal, self._is_closing = "", False
             for queue in self._queues:

@@ -792,7 +792,7 @@ class Agent:
 
 
 def pace_key(assignment: Assignment) -> Key:
-    """Return a key for tasks of similar run time: those of a group, or the submitted calls of one function."""
+    """Return a key for tasks of similar run time: one group, or the submitted calls of one function."""
     work = assignment.spec.work
     if isinstance(work, Python) and work.attached:
         return assignment.job_uid, work.functions or work.function

@@ -75,7 +75,7 @@ class WorkerPool:
         now_s = now()
         for process in reversed(self._idle):
             if assignment.losses and process.has_left_threads:
-                continue  # the task must run alone, so that a further crash has a known culprit
+                continue  # the task must run alone, so that another crash has a known culprit
             is_available = now_s < process.idle_until_s and process.bound_job in (0, assignment.job_uid)
             if is_available and process.key == key and assignment.gid in (0, process.box.gid):
                 self._idle.remove(process)

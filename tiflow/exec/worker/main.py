@@ -399,7 +399,7 @@ class Worker:
             self._files.watch()
         self._meter.begin()
         before, self._variables = self._variables, batch.variables | self._paths
-        for name in before.keys() - self._variables.keys():  # those of another job, such as TIFLOW_EVENT
+        for name in before.keys() - self._variables.keys():  # variables of another job, such as TIFLOW_EVENT
             os.environ.pop(name, None)
         for name, value in self._variables.items():
             _set_variable(name.encode(), value.encode())

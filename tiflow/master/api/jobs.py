@@ -162,7 +162,7 @@ class JobService:
         info = job_info(state, job)
         groups = state.groups_of(job)
         error = info.error
-        # the error of the job master is sufficient, and a workflow may have handled those of its steps
+        # the error of the job master is sufficient, and a workflow may have handled the errors of its steps
         if not (job.spec.durable or (job.spec.framework and error)):
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
