@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
 from tiflow.client.calls import job as calls_job
@@ -87,6 +88,17 @@ def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp
         eventually(lambda: client.job(pool.id).info().ended, within_s=LONG_S)
     finally:
         pool.abort()
+
+
+@pytest.mark.tier(2)
+@pytest.mark.usefixtures("admin")
+def test_idle_jobs_of_earlier_functions_make_room_in_a_quota(cluster: Cluster):
+    with cluster.client() as client:
+        client.projects.set("team", jobs=1)
+
+        values = [tiflow.task(function, project="team").submit(-2).result(LONG_S) for function in (abs, str, abs)]
+
+    assert values == [2, "-2", 2]
 
 
 @pytest.mark.tier(2)

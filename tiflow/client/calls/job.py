@@ -115,7 +115,7 @@ class CallsJob:
         self._client, self._masters = link.client, link.client._masters
         self._renew_s = link.renew_s
         self._renewed_s = self._ready_s = time.monotonic()  #: the second is the earliest time of the next request
-        self._refused_s = math.inf  #: since when a quota refuses the next groups
+        self._refused_s = math.inf  #: since when a quota refuses the next request
         self._groups: dict[str, SentGroup] = {}  #: groups with calls that are not done
         self._unsent: deque[list[_Draft]] = deque()  #: requests, of which the first may have taken effect
         self._droppable: set[str] = set()
@@ -220,6 +220,23 @@ class CallsJob:
 
     def step(self) -> None:
         """Send the next request. Raises TiflowError. If the masters do not answer, the step can be repeated."""
+        may_get_room = self.uid or any(job.uid for job in list(self._link.jobs))
+        try:
+            self._send_next()
+        except ResourceExhausted:
+            if not (may_get_room and self._waits_for_quota()):
+                raise
+            if not self.uid:
+                self._link.end_idle_jobs()
+
+    def _waits_for_quota(self) -> bool:
+        """Return whether to repeat a refused request. A quota has the time of a lease to make room for it."""
+        now_s = time.monotonic()
+        self._refused_s = min(self._refused_s, now_s)
+        self._ready_s = now_s + QUOTA_RETRY_S
+        return now_s < self._refused_s + self._link.ttl_s
+
+    def _send_next(self) -> None:
         if self.is_aborted:
             if self.uid:
                 self._link.call(api.CancelJob(id=self.id, uid=self.uid))
@@ -265,6 +282,7 @@ class CallsJob:
         job = starting.submit(self._client, self.id, request, _identifier(self.lane.name), self._link.stopped)
         self.reader = OutcomeReader(Fetcher(self._masters, self._client._executors, job.id, job.uid))
         self.id, self.uid, self._renewed_s = job.id, job.uid, time.monotonic()
+        self._refused_s = math.inf
         self.created.set()
         self._link.watch_again()
 
@@ -343,7 +361,7 @@ class CallsJob:
         return list(drafts.values())
 
     def _add_groups(self) -> None:
-        """Send the first of the unsent requests. A quota has the time of a lease to make room for it."""
+        """Send the first of the unsent requests."""
         drafts, refused = self._unsent[0], []
         specs = tuple(draft.spec(self._link.output.reader) for draft in drafts)
         with self._lock:
@@ -352,11 +370,8 @@ class CallsJob:
             kept = self._call(api.AddGroups(self.uid, self._added + 1, specs, drop, own_task())).kept
             self._added += len(drafts)
         except Rejected as error:
-            now_s = time.monotonic()
-            self._refused_s = min(self._refused_s, now_s)
             is_wanted = any(draft.group.futures for draft in drafts)  # not all calls were canceled
-            if is_wanted and isinstance(error, ResourceExhausted) and now_s < self._refused_s + self._link.ttl_s:
-                self._ready_s = now_s + QUOTA_RETRY_S
+            if is_wanted and isinstance(error, ResourceExhausted) and self._waits_for_quota():
                 return
             kept, refused = drop, self._take_refusal(drafts, error)
         else:

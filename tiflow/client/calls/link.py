@@ -97,6 +97,14 @@ class Link:
         if job.last_error is None or len(self.jobs) >= api.WATCHED_JOBS_MAX:  # the stream has the wrong jobs
             self.watch_again()
 
+    def end_idle_jobs(self) -> None:
+        """Let the jobs without calls end, because they count toward the quota of their project."""
+        with self.lock:
+            for job in self.jobs:
+                if not job.has_calls():
+                    job.accepts_calls = False
+            self.wake_all()
+
     def stop(self) -> None:
         """End all threads. A job that the masters still have fails when its lease expires."""
         with self.lock:
