@@ -96,7 +96,7 @@ def test_idle_jobs_of_earlier_functions_make_room_in_a_quota(cluster: Cluster):
     with cluster.client() as client:
         client.projects.set("team", jobs=1)
 
-        values = [tiflow.task(function, project="team").submit(-2).result(LONG_S) for function in (abs, str, abs)]
+        values = [tiflow.task(function, project="team").submit(-2).result(LONG_S) for function in (abs, repr, abs)]
 
     assert values == [2, "-2", 2]
 

@@ -20,7 +20,7 @@ def test_a_stream_continues_at_a_master_without_a_leader_and_with_archived_jobs(
         rows = [job | {"waiting": [], "explanations": []} for job in http("GET", "jobs")["jobs"]]
         assert [event["job"] for event in first.next()] == rows
     http("POST", "jobs", {"id": "missed", "argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "retries": 0})
-    eventually(lambda: http("GET", "cluster?consistency=stale")["archived"])
+    eventually(lambda: http("GET", "overview?consistency=stale")["archived"])
     for bad in ("", "topic=job", "topic=jobs,executors", "topic=jobs&after=-1"):
         assert http.send("GET", f"events?{bad}")[0] == 400
     assert http.send("GET", "jobs/missed/grid?group=none")[0] == 404
