@@ -27,7 +27,7 @@ import tiflow
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
-START_S_MAX = 30.0
+START_S_MAX = 120.0  #: a busy machine can take this long
 TOP = 20
 
 console = Console(highlight=False, width=110)

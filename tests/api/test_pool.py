@@ -639,7 +639,7 @@ def test_the_client_shows_the_output_of_calls_with_the_name_of_the_call(cluster:
 
 
 def test_the_example_runs(cluster: Cluster):
-    assert "the 10 longest modules" in run_python(cluster, str(REPOSITORY / "examples" / "pool.py"))
+    assert "the 10 longest modules" in run_python(cluster, str(REPOSITORY / "examples" / "executor.py"))
 
 
 CELLS = [

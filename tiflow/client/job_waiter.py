@@ -57,6 +57,7 @@ class JobWaiter:
                     waits = self._take(job.uid)  # its result is read once, for all of its futures
                     futures = [future for future in waits if future.set_running_or_notify_cancel()]
                     self._readers.run(partial(resolve, futures, next(iter(waits.values())).read))
+                    asked += futures  # some may have been added during the request
                 for future in asked:
                     if future.running() or future.done() or not ended:  # a reply has only some of the ended jobs
                         future.asked.set()
