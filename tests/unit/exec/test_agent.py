@@ -87,6 +87,18 @@ def test_a_large_backlog_of_tasks_that_turn_out_to_be_long_is_released():
     assert reports(agent) == [("released", 1, 1, 512), ("released", 2, 512, 1_024)]
 
 
+@pytest.mark.parametrize(("task_us", "is_released"), [(200_000, True), (1_000, False)])
+def test_a_small_backlog_is_released_if_it_would_delay_other_jobs_for_seconds(task_us: int, is_released: bool):
+    agent = leased()
+    (run,) = agent.assign([assignment(1, 64)], now=0.0)
+    agent.succeeded(run.slot, run.number, [b"r"], task_us, 0.2)
+    agent.batch_ended(run.slot, run.number, 0.2)
+
+    agent.grant(10.0, now=4.0)
+
+    assert ("released" in [kind for kind, *_ in reports(agent)]) == is_released
+
+
 def test_a_tentative_task_does_not_wait_behind_a_long_one():
     agent = leased()
     (run,) = agent.assign([assignment(1, 1), assignment(2, 1, tentative=True), assignment(3, 1)], now=0.0)

@@ -28,6 +28,13 @@ class Paces:
             return 1
         return max(1, min(BATCH_TASKS_MAX, pace.tasks_max, int(BATCH_S * 1e6 / max(pace.task_us, 1.0))))
 
+    def task_s(self, key: Key) -> float:
+        """Return the recent run time of one task; 0 without measurements."""
+        pace = self._paces.get(key)
+        if pace is None:
+            return 0.0
+        return pace.task_us / 1e6
+
     def measure(self, key: Key, tasks: int, run_us: int) -> None:
         """Record that a batch of `tasks` took `run_us`."""
         if tasks <= 0:

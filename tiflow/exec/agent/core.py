@@ -45,7 +45,8 @@ from tiflow.spec.failures import cut
 from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, Command, Framework, KeptResult, Python, Result
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
-#: A backlog should last 0.1 s. If it has more than LARGE_BACKLOG tasks per slot after STALE_S, they are released.
+#: A backlog should last 0.1 s. After STALE_S it is released, if it has more than LARGE_BACKLOG tasks per slot, or
+#: would take longer than STALE_S again.
 LARGE_BACKLOG, STALE_S = 512, 3.0
 TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
 #: worker processes of a placement that may die in a row while no task runs; then the next task fails
@@ -614,12 +615,16 @@ class Agent:
 
     def _release_backlog(self, oldest: _Placement, now: float) -> None:
         """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
-        if now - oldest.assigned_at > STALE_S and self.waiting_tasks > LARGE_BACKLOG * self._slots:
+        if now - oldest.assigned_at > STALE_S and self._is_backlog_large(oldest):
             for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
                 self._end_waiting(placement, "released")
         elif all(batch is None or batch.reported_index == batch.current for batch in self._batches):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
                 self._end_waiting(placement, "released")
+
+    def _is_backlog_large(self, oldest: _Placement) -> bool:
+        per_slot = self.waiting_tasks / self._slots
+        return per_slot > LARGE_BACKLOG or per_slot * self._paces.task_s(pace_key(oldest.assignment)) > STALE_S
 
     def _is_blocked(self, batch: _Batch) -> bool:
         """Whether the running task waits for other jobs. Blocked tasks that have ended meanwhile do not count."""
