@@ -656,7 +656,8 @@ CELLS = [
     "del Odd.__len__\nprint(*set(pool.map(lambda _: bool(Odd()), range(20))))",
     "open('own.py', 'w').write('WORD = 1')\nimport own\nprint(*set(pool.map(lambda _: own.WORD, range(20))))",
     "open('own.py', 'w').write('WORD = 22')\nos.utime('own.py', (1, 1))",
-    "print(*set(pool.map(lambda _: own.WORD, range(20))))",
+    "print(*set(pool.map(lambda _: own.WORD, range(20))))",  # as in the notebook, an edit counts after a reload
+    "import importlib\nimportlib.reload(own)\nprint(*set(pool.map(lambda _: own.WORD, range(20))))",
 ]
 
 
@@ -668,7 +669,7 @@ def test_a_pool_can_be_used_in_a_notebook(cluster: Cluster, tmp_path: Path):
 
     shown = run_python(cluster, "-c", notebook, cwd=tmp_path).splitlines()
 
-    assert shown == ["104", "204", "odd 7", "200", "False", "false, but raised", "True", "1", "22"]
+    assert shown == ["104", "204", "odd 7", "200", "False", "false, but raised", "True", "1", "1", "22"]
 
 
 def test_worker_processes_have_the_main_module_of_a_script(cluster: Cluster, tmp_path: Path):
