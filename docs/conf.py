@@ -78,7 +78,7 @@ def _signature(
     """Show only names and defaults of fields: their types contain rules that the descriptions explain."""
     if not (isinstance(cls, type) and issubclass(cls, Struct)):
         return None
-    shown = name.rpartition(".")[2] in ("RetryPolicy", "PlacementPolicy", "Limits")
+    shown = name.rpartition(".")[2] in ("RetryPolicy", "PlacementPolicy", "Ulimits")
     parts = (f"{field.name}={field.default!r}" for field in structs.fields(cls)) if shown else ()
     return f"({', '.join(parts)})" if shown else "", None
 

@@ -66,13 +66,13 @@ def write(directories: dict[str, Path], jobs: int) -> None:
     state, originals = recorder.state, [record_of(_Recorder().run(number)) for number in (0, 1)]
     state.revision += archived
     state.archived = state.pruned_total = archived
-    for number in range(max(0, archived - state.limits.archived_ids_max), archived):
+    for number in range(max(0, archived - state.bounds.archived_ids_max), archived):
         state.archived_jobs.uids[job_id(number)] = FIRST_UID + number
         client = f"{number:032}"
         state.submissions[client] = Submission(client, 1, job_id(number), FIRST_UID + number, 1)
     failed = len(range(0, archived, FAILED_EVERY))
     state.archived_jobs.counts = {"failed": failed, "succeeded": archived - failed} if archived else {}
-    state.archived_jobs.lacks_ids = archived > state.limits.archived_ids_max
+    state.archived_jobs.lacks_ids = archived > state.bounds.archived_ids_max
     for number in range(archived, jobs):
         recorder.run(number)
     recorder.apply(commands.ExpireExecutor(*recorder.executor, goodbye=True))

@@ -10,8 +10,8 @@ from msgspec import convert
 from tiflow.base.values import parse_bytes
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.master import MasterConfig
-from tiflow.master.leader.scheduling_loop import limits_of
-from tiflow.sched.state.limits import ClusterLimits
+from tiflow.master.leader.scheduling_loop import bounds_of
+from tiflow.sched.state.bounds import Bounds
 from tiflow.store.files import SPARE_BYTES_MAX
 
 CHART = Path(__file__).parents[2] / "deployments/engine/helm/tiflow"
@@ -44,4 +44,4 @@ def test_the_quotas_fit_the_volumes_and_the_memory(name):
 
 
 def test_a_new_log_begins_with_the_default_quotas():
-    assert limits_of(MasterConfig()) == ClusterLimits()
+    assert bounds_of(MasterConfig()) == Bounds()

@@ -21,7 +21,7 @@ from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import GroupSpec, Limits, Millis
+from tiflow.spec.model import GroupSpec, Millis, Ulimits
 from tiflow.spec.options import STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     BEGIN_MAX,
@@ -68,7 +68,7 @@ class Replay:
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master = self._attempt.spec
-        if not _LOCAL_OPTIONS.issuperset(function.explicit_options) or master.isolated or master.limits != Limits():
+        if not _LOCAL_OPTIONS.issuperset(function.explicit_options) or master.isolated or master.ulimits != Ulimits():
             return self._submit(function, args, kwargs).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:

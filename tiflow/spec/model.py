@@ -252,7 +252,7 @@ class After(Record, frozen=True):
     on: Annotated[str, OneOf(("success", "failure", "always"))] = "success"
 
 
-class Limits(Record, frozen=True):
+class Ulimits(Record, frozen=True):
     """Limits of each attempt of a task. 0 means unlimited."""
 
     #: memory of all processes of an attempt together; an attempt that exceeds it is killed. On executors that cannot
@@ -352,7 +352,7 @@ class GroupSpec(Record, frozen=True):
     resources: dict[str, int] = {}
     placement: PlacementPolicy = PlacementPolicy()
     after: tuple[After, ...] = ()  #: groups that have to end before tasks of this group are placed
-    limits: Limits = Limits()
+    ulimits: Ulimits = Ulimits()
     #: directory in which tasks start on executors that have it. On others, or with "", each task starts in an empty
     #: directory of its own, as `outputs` requires
     directory: str = ""

@@ -28,12 +28,12 @@ from tiflow.spec.model import (
     Files,
     GroupSpec,
     JobSpec,
-    Limits,
     OutputsOf,
     PlacementPolicy,
     Python,
     RetryPolicy,
     Selector,
+    Ulimits,
 )
 from tiflow.spec.parse import parse_amount, parse_packages, parse_resources, parse_selector
 from tiflow.spec.rules import Between, check_fields, check_id
@@ -185,9 +185,9 @@ def _placement(value: Mapping[str, Any], key: str) -> PlacementPolicy:
     return policy
 
 
-def _ulimits(value: Mapping[str, Any], key: str) -> Limits:
+def _ulimits(value: Mapping[str, Any], key: str) -> Ulimits:
     given = _table(_ULIMITS, value, key)
-    return Limits(given.get("memory", 0), given.get("open_files", 0), given.get("output", 0), given.get("nice", 0))
+    return Ulimits(given.get("memory", 0), given.get("open_files", 0), given.get("output", 0), given.get("nice", 0))
 
 
 _PLACEMENT = {
@@ -401,7 +401,7 @@ _GROUP_FIELDS = {
     "grace": "grace_ms",
     "selectors": "selectors",
     "placement": "placement",
-    "ulimits": "limits",
+    "ulimits": "ulimits",
     "env": "env",
     "secrets": "secrets",
     "outputs": "outputs",

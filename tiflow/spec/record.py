@@ -4,7 +4,7 @@ Fields with their default value are not written, so older masters can read a rec
 field or value. The leader refuses such records until the upgrade is finalized (`check_format`). So a new command,
 field or value has to declare the format that introduced it:
 
-    class Limits(Record, frozen=True):
+    class Ulimits(Record, frozen=True):
         nice: Annotated[int, Since(2)] = 0
 
     class Http(Record, frozen=True, tag="http", tag_field="work"):

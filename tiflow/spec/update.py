@@ -12,7 +12,7 @@ from tiflow.spec.names import shown
 #: keys of the job file, apart from [config] and the retry policy, that only take effect when a process starts
 _UPDATABLE = ("path", "timeout", "grace", "ulimits", "files", "attachments")
 #: the fields of the job model whose options have other names
-_KEYS = {"attempts": "retries", "limits": "ulimits", "job_timeout_ms": "deadline", "queue_timeout_ms": "expires"}
+_KEYS = {"attempts": "retries", "job_timeout_ms": "deadline", "queue_timeout_ms": "expires"}
 
 
 def master_of(spec: JobSpec) -> Framework:

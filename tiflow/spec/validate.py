@@ -136,7 +136,7 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     check_fields(group.work, at)
     check_fields(group.retry, f"{at}retry.")
     check_fields(group.placement, f"{at}placement.")
-    check_fields(group.limits, f"{at}limits.")
+    check_fields(group.ulimits, f"{at}ulimits.")
     _check_work(group, at)
     _check_items(group, at)
     _check_attachments(group, f"{at}attachments")

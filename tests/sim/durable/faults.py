@@ -8,7 +8,7 @@ from tests.sim.durable.world import EXECUTORS, Session, World
 from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.state import commands as c
-from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.snapshot import encode_state
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -133,7 +133,7 @@ class Faults:
             "job_signals_max": 2,
         }
         low = {name: value for name, value in low.items() if self._rng.random() < 0.3}
-        self._world.apply(c.SetLimits(replace(ClusterLimits(), **low)))
+        self._world.apply(c.SetBounds(replace(Bounds(), **low)))
         self._world.apply(c.SetProject(DEFAULT_PROJECT, *(self._rng.choice((0, 0, most)) for most in (1, 4, 4))))
 
     def signal(self) -> None:
@@ -150,6 +150,6 @@ class Faults:
     def stop(self) -> None:
         self._resume()
         self._undrain()
-        self._world.apply(c.SetLimits(ClusterLimits()))
+        self._world.apply(c.SetBounds(Bounds()))
         self._world.apply(c.SetProject(DEFAULT_PROJECT))
         self._world.model.failure_rate = 0

@@ -9,7 +9,7 @@ from tests.sim.storage.model import KEYS
 from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError
 from tiflow.master.archive.checkpoints import ResolvedOwner
 from tiflow.sched.state import commands
-from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.bounds import Bounds
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 INLINE_BYTES_MAX = 8
@@ -132,7 +132,7 @@ class StorageClients(Clients):
         """Return True unless it must be repeated; the same below."""
         with suppress(TiflowError):
             await master.proposer.propose(commands.SetFormat(commands.FORMAT))
-            await master.proposer.propose(commands.SetLimits(ClusterLimits(events_max=6)))
+            await master.proposer.propose(commands.SetBounds(Bounds(events_max=6)))
             return True
 
     async def read_all(self, master):

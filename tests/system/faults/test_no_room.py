@@ -192,7 +192,7 @@ def test_workflows_that_hold_the_data_end_while_others_wait_for_it(new_cluster: 
     few = """
 from msgspec.structs import replace
 from tiflow.master.leader import scheduling_loop
-scheduling_loop.LIMITS = replace(scheduling_loop.LIMITS, stalled_max=1)
+scheduling_loop.BOUNDS = replace(scheduling_loop.BOUNDS, stalled_max=1)
 """
     cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches={"m1": few})
     client, (export, _) = cluster.client(), workflows(tmp_path / "log")

@@ -37,7 +37,7 @@ from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER
 from tiflow.security.tokens import new_token
-from tiflow.spec.model import Command, Limits
+from tiflow.spec.model import Command, Ulimits
 
 pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
 
@@ -188,7 +188,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         ),
         command(4, "sh", "-c", "exit 7"),
         command(5, "sh", "-c", "kill -USR1 $$"),
-        python(8, "in_a_box:allocate", path=[site.submit], limits=Limits(memory_bytes=32 << 20)),
+        python(8, "in_a_box:allocate", path=[site.submit], ulimits=Ulimits(memory_bytes=32 << 20)),
     )
     assert "memory" in ends.pop().error.lower()
     assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]

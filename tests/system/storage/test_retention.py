@@ -27,7 +27,7 @@ due = archive.Archive._due
 archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None
 archive.PRUNE_INTERVAL_S = archive.PINNED_S = 0.1
 writer.PART_BYTES = 5_000
-leader.LIMITS = msgspec.structs.replace(leader.LIMITS, archived_ids_max=2)
+leader.BOUNDS = msgspec.structs.replace(leader.BOUNDS, archived_ids_max=2)
 """
 TRUE = (GroupSpec("main", Command(("true",))),)
 

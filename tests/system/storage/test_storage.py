@@ -28,7 +28,7 @@ driver.Limits = functools.partial(driver.Limits, kept_entries=0)
 #: a job can have one checkpoint, and each backup breaks after its first parts
 FAILING = """
 import msgspec, tiflow, tiflow.master.leader.scheduling_loop as leader, tiflow.master.archive.values as values
-leader.LIMITS = msgspec.structs.replace(leader.LIMITS, job_checkpoints_max=1)
+leader.BOUNDS = msgspec.structs.replace(leader.BOUNDS, job_checkpoints_max=1)
 def fail(*_): raise tiflow.errors.Unavailable("no answer")
 values.Values.find = fail
 """

@@ -18,11 +18,11 @@ from tiflow.spec.model import (
     Framework,
     GroupSpec,
     JobSpec,
-    Limits,
     PlacementPolicy,
     Python,
     RetryPolicy,
     Selector,
+    Ulimits,
 )
 from tiflow.spec.parse import parse_selector
 from tiflow.spec.sources import with_items
@@ -50,11 +50,11 @@ def items(group: GroupSpec) -> list[object]:
 
 def test_every_limit_of_a_job_file_has_an_effect(tmp_path: Path):
     values = {"memory": '"32MiB"', "open-files": "32", "output": '"128KiB"', "nice": "5"}
-    assert len(values) == len(Limits.__struct_fields__)
+    assert len(values) == len(Ulimits.__struct_fields__)
 
     for key, value in values.items():
-        limits = load_job(write(tmp_path, f'argv = ["true"]\n[ulimits]\n{key} = {value}')).groups[0].limits
-        assert limits != Limits(), key
+        limits = load_job(write(tmp_path, f'argv = ["true"]\n[ulimits]\n{key} = {value}')).groups[0].ulimits
+        assert limits != Ulimits(), key
 
 
 def test_a_python_job(tmp_path: Path):
@@ -167,8 +167,8 @@ def test_limits_of_an_attempt(tmp_path: Path):
     several = load_job(write(tmp_path, f'[[group]]\nargv = ["true"]\n{limits.replace("[", "[group.")}'))
 
     for spec in (alone, several):
-        assert spec.groups[0].limits == Limits(1_536 << 20, 64, 10 << 20)
-    assert load_job(write(tmp_path, 'argv = ["true"]')).groups[0].limits == Limits()
+        assert spec.groups[0].ulimits == Ulimits(1_536 << 20, 64, 10 << 20)
+    assert load_job(write(tmp_path, 'argv = ["true"]')).groups[0].ulimits == Ulimits()
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Limits, RetryPolicy, Selector
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, RetryPolicy, Selector, Ulimits
 from tiflow.views.records import ExecutorInfo, GroupProgress, MemberInfo, TaskInfo, decode_status
 
 encode = msgpack.encode
@@ -99,7 +99,7 @@ def test_options_have_the_same_effect_in_all_kinds_of_jobs(client: Client, maste
         assert group.selectors[0] == Selector("zone", "eq", ("eu",))
         assert (group.resources, group.placement.max_per_executor) == ({"gpu": 1}, 1)
         assert group.retry == RetryPolicy(2, 0.5)
-        assert (group.timeout_ms, group.grace_ms, group.limits.memory_bytes) == (1_500, 2_000, 1 << 30)
+        assert (group.timeout_ms, group.grace_ms, group.ulimits.memory_bytes) == (1_500, 2_000, 1 << 30)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ def test_options_of_a_pool_are_checked_before_it_is_submitted(
 
 def test_a_value_that_equals_its_default_is_not_sent():
     # an older master refuses unknown fields
-    group = GroupSpec("g", Command(("a",)), grace_ms=int("5000"), limits=Limits())
+    group = GroupSpec("g", Command(("a",)), grace_ms=int("5000"), ulimits=Ulimits())
     spec = JobSpec("j", (group,), project="".join(["def", "ault"]))
 
     data = b"".join(
@@ -186,7 +186,7 @@ def test_a_value_that_equals_its_default_is_not_sent():
         for request in (api.AddGroups(uid=1, number=1, groups=(group,)), api.SubmitJob(spec, "t", 1))
     )
 
-    assert not any(name in data for name in (b"grace_ms", b"limits", b"project"))
+    assert not any(name in data for name in (b"grace_ms", b"ulimits", b"project"))
 
 
 def test_the_info_of_a_framework_job_contains_its_members(client: Client, master: Any):

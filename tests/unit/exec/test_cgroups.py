@@ -16,8 +16,8 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.guardian.protocol import Exited
 from tiflow.exec.linux import capacity, cgroups
 from tiflow.exec.linux.cgroups import Unusable, set_up
-from tiflow.exec.worker.resources import apply_limits
-from tiflow.spec.model import Limits
+from tiflow.exec.worker.resources import apply_ulimits
+from tiflow.spec.model import Ulimits
 
 MIB = 1 << 20
 MOUNTED = "30 1 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n"
@@ -164,9 +164,9 @@ def test_a_memory_limit_applies_to_the_cgroup_of_a_worker_and_not_to_single_proc
     path = Path(set_up("auto", "u1", kernel.root).path) / "w1"
     before = resource.getrlimit(resource.RLIMIT_DATA)
 
-    apply_limits(Limits(), str(path), ())
+    apply_ulimits(Ulimits(), str(path), ())
     assert not path.exists(), "without limits no cgroup is needed"
-    apply_limits(Limits(memory_bytes=64 * MIB), str(path), ())
+    apply_ulimits(Ulimits(memory_bytes=64 * MIB), str(path), ())
 
     assert (path / "memory.max").read_text() == str(64 * MIB)
     assert (path / "cgroup.procs").read_text() == "0"
@@ -249,11 +249,11 @@ async def test_an_attempt_that_exceeds_its_memory_limit_is_killed_with_an_error_
     if "memory" not in (cgroup / "cgroup.controllers").read_text().split():
         pytest.skip("not applicable: the memory controller of version 2 is not available")
     await start(leader, limits={"cgroup": str(cgroup)})
-    limits = Limits(memory_bytes=64 * MIB)
+    limits = Ulimits(memory_bytes=64 * MIB)
     take = f"x = bytearray({256 * MIB}); x[::4096] = x[::4096]"
 
-    leader.assign(command(1, "sh", "-c", f'{sys.executable} -c "{take}"; true', limits=limits))
-    leader.assign(python(2, "tasks:burn", 2, path=[tasks], items=msgpack.encode([1, 256]), limits=limits))
+    leader.assign(command(1, "sh", "-c", f'{sys.executable} -c "{take}"; true', ulimits=limits))
+    leader.assign(python(2, "tasks:burn", 2, path=[tasks], items=msgpack.encode([1, 256]), ulimits=limits))
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert leader.ends()[1, 0].error == "killed by SIGKILL: out of memory (oom_kill), its limit is 64MiB"

@@ -19,7 +19,7 @@ from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descenda
 from tests.unit.exec.fake_leader import assignment, command, eventually, python
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
-from tiflow.spec.model import NOT_STARTED, Command, Limits
+from tiflow.spec.model import NOT_STARTED, Command, Ulimits
 
 # ---- commands
 
@@ -209,7 +209,7 @@ async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
 
     leader.assign(
         command(1, "sh", "-c", "seq 100000; exit 0"),
-        command(2, "seq", "100000", limits=Limits(output_bytes=100_000)),
+        command(2, "seq", "100000", ulimits=Ulimits(output_bytes=100_000)),
     )
     await leader.until(lambda: len(leader.ends()) == 2)
 
@@ -392,15 +392,15 @@ async def test_tasks_have_only_the_environment_that_the_settings_name(start, lea
 @pytest.mark.tier(2)
 async def test_an_attempt_cannot_exceed_its_limits_of_memory_and_open_files(start, leader, tasks):
     await start(leader)
-    limits = Limits(memory_bytes=256 << 20, open_files=40, nice=7)
+    limits = Ulimits(memory_bytes=256 << 20, open_files=40, nice=7)
     nice = min(os.nice(0) + 7, 19)  # the tests themselves may run under `nice`
 
-    leader.assign(python(1, "tasks:allocate", 2, path=[tasks], items=msgpack.encode([64, 512]), limits=limits))
+    leader.assign(python(1, "tasks:allocate", 2, path=[tasks], items=msgpack.encode([64, 512]), ulimits=limits))
     leader.assign(python(2, "tasks:allocate", path=[tasks], items=msgpack.encode([512])))  # the same worker
-    leader.assign(python(3, "tasks:open_many", path=[tasks], items=msgpack.encode([100]), limits=limits))
+    leader.assign(python(3, "tasks:open_many", path=[tasks], items=msgpack.encode([100]), ulimits=limits))
     leader.assign(python(4, "tasks:open_many", path=[tasks], items=msgpack.encode([100])))
-    leader.assign(command(5, "sh", "-c", f"test $(ulimit -n) = 40 && test $(nice) = {nice}", limits=limits))
-    leader.assign(python(6, "os:nice", path=[tasks], items=msgpack.encode([0]), limits=limits))
+    leader.assign(command(5, "sh", "-c", f"test $(ulimit -n) = 40 && test $(nice) = {nice}", ulimits=limits))
+    leader.assign(python(6, "os:nice", path=[tasks], items=msgpack.encode([0]), ulimits=limits))
     await leader.until(lambda: len(leader.ends()) == 7)
 
     ends = {key: (end.kind, end.error.partition(":")[0]) for key, end in leader.ends().items()}

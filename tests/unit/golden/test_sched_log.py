@@ -25,6 +25,7 @@ from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.plan.duties import due, due_timers
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
@@ -71,9 +72,9 @@ from tiflow.sched.state.commands import (
     RevokeToken,
     RewindSchedule,
     SendSignal,
+    SetBounds,
     SetFormat,
     SetHold,
-    SetLimits,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -90,7 +91,6 @@ from tiflow.sched.state.commands import (
     decode_entry,
     encode_entry,
 )
-from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import (
     AccessToken,
     ArchivedJob,
@@ -119,7 +119,6 @@ from tiflow.spec.model import (
     Framework,
     GroupSpec,
     JobSpec,
-    Limits,
     OutputsOf,
     Packages,
     PlacementPolicy,
@@ -127,6 +126,7 @@ from tiflow.spec.model import (
     Python,
     RetryPolicy,
     Selector,
+    Ulimits,
 )
 from tiflow.spec.record import Record
 from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
@@ -267,7 +267,7 @@ class Recorder:
 
     def run(self) -> None:
         self.propose(SetFormat(FORMAT, "origin"))
-        self.set_limits_and_restore()
+        self.set_bounds_and_restore()
         for number in range(4):
             self.register(number, boot=0)
         self.use_rare_fields()
@@ -304,14 +304,14 @@ class Recorder:
             self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))
             self.propose(SetHold(left_ms, counts_down=self.machine.state.revision), SetHold(0, counts_down=1))
 
-    def set_limits_and_restore(self) -> None:
+    def set_bounds_and_restore(self) -> None:
         """Set other limits, and restore a job of a lost cluster."""
-        limits = ClusterLimits(*(limit + 1 for limit in astuple(ClusterLimits())))
+        limits = Bounds(*(limit + 1 for limit in astuple(Bounds())))
         restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
         restored = replace(restored, reason="its steps are lost", key="0" * 32, failures_reported=1)
         submissions = RestoreJob("lost", 5, ended=(("token-ended", "ended", 3),))
         first = RestoreJob("lost", 5, origin="first")
-        self.propose(SetLimits(limits), first, submissions, restored, MarkState(), PlaceTasks((), first_id=1 << 50))
+        self.propose(SetBounds(limits), first, submissions, restored, MarkState(), PlaceTasks((), first_id=1 << 50))
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
         """Return a job with the fields that `submission` does not use."""
@@ -325,7 +325,7 @@ class Recorder:
             "", attached=True, reader="r", functions=(b"f",), main=b"m", initializer=b"i", program=Program("p")
         )
         groups = (
-            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
+            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, ulimits=Ulimits(1 << 30, 99, 1 << 20, 9)),
             GroupSpec(
                 "python",
                 python,

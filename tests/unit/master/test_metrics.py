@@ -141,7 +141,7 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     state.executors = {name: replace(executor, uid=name, name=name) for name in map(str, range(1_000))}
     state.rebuild_indexes()
     state.jobs = None  # any access fails
-    state.usage = {str(number): Usage(1, 1) for number in range(state.limits.projects_max)}
+    state.usage = {str(number): Usage(1, 1) for number in range(state.bounds.projects_max)}
     leases.begin_term(state, 0.0)
     sessions = {uid: Session(uid, 1, 1, uid) for uid in state.executors}
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from tiflow.client.admin.tokens import Tokens
 from tiflow.master.api.overview import expiring_tokens
 from tiflow.sched.apply.access import add_token
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import AddToken
-from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import Access, AccessToken
 from tiflow.security.principal import USER, Principal
 from tiflow.spec.model import DAY_MS
@@ -46,7 +46,7 @@ def test_the_holder_and_administrators_are_warned(tokens: list[AccessToken], day
 
 @pytest.mark.parametrize(("day", "tokens_max", "is_known"), [(120, 9, True), (190, 9, False), (120, 2, False)])
 def test_an_expired_token_stays_known_while_there_is_room(day: int, tokens_max: int, is_known: bool):
-    state = Mock(wall_ms=day * DAY_MS, limits=ClusterLimits(tokens_max=tokens_max))
+    state = Mock(wall_ms=day * DAY_MS, bounds=Bounds(tokens_max=tokens_max))
     draft = Mock(state=state, access=Access(tokens=(ADA,)))
 
     add_token(draft, AddToken(AccessToken("b", b"", "bob", "viewer")))

@@ -26,7 +26,7 @@ from tests.unit.sched.machine_base import (
 )
 from tests.unit.sched.support import THREE_ATTEMPTS
 from tiflow.errors import NotFound
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.jobs import new_groups
 from tiflow.sched.plan.duties import due, recalled
 from tiflow.sched.plan.planner import first_places
@@ -214,7 +214,7 @@ class Rules(Base):
     @rule(id=st.sampled_from("abcd"))
     def submit_too_late(self, id: str) -> None:
         spec = JobSpec(id, (GroupSpec("g", Command(("true",)), retry=THREE_ATTEMPTS),))
-        stale_ms = self.machine.state.now_ms - LIMITS.submit_window_ms - 1
+        stale_ms = self.machine.state.now_ms - BOUNDS.submit_window_ms - 1
         assert self.apply(SubmitJob(spec, "late", stale_ms)) is None
 
     @rule(data=st.data())

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.simple_jobs import PLACED, RUNNING, WAITING, ModelJob, ModelSchedule, Row, Task, selects
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.machine import Reply
 from tiflow.sched.query.tasks import Tasks, job_state, results, task_state
 from tiflow.sched.query.tasks import tasks as show_tasks
@@ -526,7 +526,7 @@ class ReferenceModel:
         if most and self._tasks_on(executor, blocked=True).count((uid, group)) + more > most:
             return "tasks of the group"
         running = self._tasks_on(executor) + [(uid, group)] * more
-        if len(running) > executor.slots * (1 + LIMITS.backlog_per_slot_max):
+        if len(running) > executor.slots * (1 + BOUNDS.backlog_per_slot_max):
             return "tasks"
         for name in spec.resources:
             needs = sorted((self._spec(*key).resources.get(name, 0) for key in running), reverse=True)
@@ -553,7 +553,7 @@ class ReferenceModel:
         """Whether an executor can get one more task of a group, if at most `target` tasks can be placed on it."""
         labels, running = executor.labels, self._tasks_on(executor)
         members = min(executor.slots, sum(self.jobs[other].framework for other, _ in running))
-        depth = 0 if self.jobs[uid].framework else LIMITS.backlog_per_slot_max
+        depth = 0 if self.jobs[uid].framework else BOUNDS.backlog_per_slot_max
         room = executor.slots + (executor.slots - members) * depth  # members have no backlog
         wanted = all(selects(selector, labels.get(selector.key)) for selector in self._spec(uid, group).selectors)
         return (
@@ -657,9 +657,9 @@ class ReferenceModel:
             task.move(TaskState.SUCCEEDED)
         elif event.kind == "failed":
             is_fault = event.exit_code >= NOT_STARTED and not (event.final or job.closed or task.revoked)
-            if is_fault and policy.attempts and len(task.lost_on) < LIMITS.faults_free:
+            if is_fault and policy.attempts and len(task.lost_on) < BOUNDS.faults_free:
                 task.lost_on += (self.placements[event.placement].executor,)
-                task.wait(now_ms, now_ms + LIMITS.fault_backoff_ms)
+                task.wait(now_ms, now_ms + BOUNDS.fault_backoff_ms)
                 return
             if policy.backoff_reset_s and event.run_ms >= policy.backoff_reset_s * 1_000:
                 task.failures = 0
@@ -690,18 +690,18 @@ class ReferenceModel:
             job = self.jobs[placement.uid]
             tasks = self._running(placement, placement.start, placement.stop)
             for task in tasks.values():
-                ran_long = job.framework and self.wall_ms - task.placed_ms >= LIMITS.lost_reset_ms
+                ran_long = job.framework and self.wall_ms - task.placed_ms >= BOUNDS.lost_reset_ms
                 task.lost_on = (executor.uid,) if ran_long else (*task.lost_on, executor.uid)
                 self._reset_failures(job, job.policies[placement.group], task)
                 if job.closed or task.revoked:
                     task.move(TaskState.CANCELED)
-                elif len(set(task.lost_on)) < LIMITS.lost_executors_max and len(task.lost_on) < LIMITS.losses_max:
+                elif len(set(task.lost_on)) < BOUNDS.lost_executors_max and len(task.lost_on) < BOUNDS.losses_max:
                     task.wait(now_ms, now_ms)
                 elif (policy := job.policies[placement.group]).attempts:
                     task.move(TaskState.FAILED)
                 else:
                     while (
-                        len(set(task.lost_on)) >= LIMITS.lost_executors_max or len(task.lost_on) >= LIMITS.losses_max
+                        len(set(task.lost_on)) >= BOUNDS.lost_executors_max or len(task.lost_on) >= BOUNDS.losses_max
                     ):
                         task.lost_on = task.lost_on[1:]
                     task.failures += 1

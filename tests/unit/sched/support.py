@@ -18,7 +18,7 @@ from tiflow.sched.state.commands import (
     Place,
     PlaceTasks,
     RegisterExecutor,
-    SetLimits,
+    SetBounds,
     SubmitJob,
     TaskEvent,
     TaskEvents,
@@ -48,7 +48,7 @@ class Cluster:
         return self.machine.state
 
     def limit(self, **limits: int) -> None:
-        self.apply(SetLimits(replace(self.state.limits, **limits)))
+        self.apply(SetBounds(replace(self.state.bounds, **limits)))
 
     def replies(self, *commands: AnyCommand) -> list[Reply]:
         commands = tuple(admit(self.state, command) for command in commands)

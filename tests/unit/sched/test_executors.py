@@ -9,7 +9,7 @@ from tiflow.errors import (
     InvalidArgument,
     ResourceExhausted,
 )
-from tiflow.sched.apply.admission import LIMITS, admit
+from tiflow.sched.apply.admission import BOUNDS, admit
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.query.tasks import results
@@ -220,7 +220,7 @@ def test_an_executor_that_keeps_failing_is_excluded_for_longer_each_time(cluster
     executor = cluster.crash(executor)
     assert cluster.state.excluded_ms(executor, cluster.now_ms) == 600_000, "earlier failures still count"
 
-    cluster.now_ms += 600_000 + LIMITS.failures_kept_ms
+    cluster.now_ms += 600_000 + BOUNDS.failures_kept_ms
     executor = cluster.crash(executor)
     assert cluster.state.excluded_ms(executor, cluster.now_ms) == 0, "the other failures were too long ago"
 
@@ -228,7 +228,7 @@ def test_an_executor_that_keeps_failing_is_excluded_for_longer_each_time(cluster
 @pytest.mark.parametrize("elsewhere", [True, False])
 def test_an_executor_on_which_no_task_can_start_is_excluded_if_they_start_elsewhere(cluster, elsewhere):
     good, bad = cluster.register("good", slots=9), cluster.register("bad", slots=9)
-    for number in range(LIMITS.unstarted_jobs):
+    for number in range(BOUNDS.unstarted_jobs):
         assert not cluster.state.excluded_ms(bad, cluster.now_ms)
         job = cluster.submit(f"j{number}", count=3)
         for index in (0, 1):
@@ -253,7 +253,7 @@ def test_a_task_without_retries_survives_a_few_faults_of_executors(cluster, code
     group = GroupSpec("g", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
     job = cluster.apply(SubmitJob(JobSpec("j", (group,)), "token", cluster.now_ms))
 
-    for attempt in range(1, LIMITS.faults_free + 2):
+    for attempt in range(1, BOUNDS.faults_free + 2):
         assert not cluster.state.groups[job.uid, "g"].failed
         cluster.event(cluster.place(job, executor, 0, 1, attempt=attempt), "failed", error="no", exit_code=code)
 

@@ -28,7 +28,7 @@ from tiflow.sched.state.commands import (
     encode_command,
     encode_entry,
 )
-from tiflow.spec.model import Command, GroupSpec, JobSpec, Limits, PlacementPolicy, RetryPolicy
+from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, RetryPolicy, Ulimits
 from tiflow.spec.record import Record, Since, check_format, clear_newer_fields, share_defaults
 
 
@@ -97,10 +97,10 @@ def test_fields_that_older_masters_do_not_set_are_cleared():
 
 def test_defaults_of_a_job_are_not_encoded():
     """Each value is equal to its default, but another object."""
-    retry, limits, placement = (structs.replace(of()) for of in (RetryPolicy, Limits, PlacementPolicy))
+    retry, limits, placement = (structs.replace(of()) for of in (RetryPolicy, Ulimits, PlacementPolicy))
     placement = structs.replace(placement, strategy="".join(["spr", "ead"]))
     work = Command(("true",), "")
-    group = GroupSpec("g", work, retry=retry, limits=limits, placement=placement, grace_ms=int("5000"))
+    group = GroupSpec("g", work, retry=retry, ulimits=limits, placement=placement, grace_ms=int("5000"))
     spec = JobSpec("j", (group,), project="".join(["def", "ault"]))
 
     data: Any = msgpack.decode(encode_command(SubmitJob(spec, "t", 7)))
@@ -148,7 +148,7 @@ for module in [module for name, module in sys.modules.items() if name.startswith
 
 
 def test_apply_uses_no_limit_of_the_release():
-    """Limits may differ between releases. Those that `apply` needs are in the state (`ClusterLimits`)."""
+    """Limits may differ between releases. Those that `apply` needs are in the state (`Bounds`)."""
     done = subprocess.run([sys.executable, "-c", IMPORTED], capture_output=True, text=True, check=True)
 
     assert set(done.stdout.split()) <= {"AMOUNT_MAX", *SIZES}, "a constant of msgpack, and those of the format"

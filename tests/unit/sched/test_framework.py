@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.duties import recalled
 from tiflow.sched.plan.explain import explain
@@ -401,17 +401,17 @@ def test_ended_workers_can_be_forgotten_and_their_name_used_again(cluster):
 
 def test_a_member_that_ran_for_long_before_it_was_lost_did_not_crash_its_executor(cluster):
     job, attempt = submit(cluster), 0
-    for attempt in range(1, 2 * LIMITS.losses_max):
+    for attempt in range(1, 2 * BOUNDS.losses_max):
         executor = cluster.register(boot_id=str(attempt))
         place(cluster, job, executor, attempt=attempt)
-        cluster.now_ms += LIMITS.lost_reset_ms
+        cluster.now_ms += BOUNDS.lost_reset_ms
         cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
     assert cluster.status(job) is JobState.RUNNING
 
-    for again in range(attempt + 1, attempt + LIMITS.losses_max):
+    for again in range(attempt + 1, attempt + BOUNDS.losses_max):
         executor = cluster.register(boot_id=str(again))
         place(cluster, job, executor, attempt=again)
-        cluster.now_ms += LIMITS.lost_reset_ms - 1
+        cluster.now_ms += BOUNDS.lost_reset_ms - 1
         cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
 
     assert cluster.status(job) is JobState.FAILED
@@ -422,10 +422,10 @@ def test_a_member_that_ran_for_long_before_it_was_lost_did_not_crash_its_executo
 
 def test_losses_of_other_tasks_count_however_long_they_ran(cluster):
     job = cluster.submit()
-    for attempt in range(1, LIMITS.losses_max + 1):
+    for attempt in range(1, BOUNDS.losses_max + 1):
         executor = cluster.register(boot_id=str(attempt))
         cluster.place(job, executor, 0, 1, attempt=attempt)
-        cluster.now_ms += LIMITS.lost_reset_ms
+        cluster.now_ms += BOUNDS.lost_reset_ms
         cluster.apply(ExpireExecutor(executor.uid, executor.incarnation))
 
     assert cluster.status(job) is JobState.FAILED

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.machine_base import KINDS, pick
 from tests.unit.sched.machine_rules import Rules
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.duties import next_due_ms
@@ -264,7 +264,7 @@ class MachineTest(Rules):
 
     # Time, and entries with several commands.
 
-    @rule(passed_ms=st.sampled_from([1, 900, 5_000, LIMITS.lost_reset_ms]))
+    @rule(passed_ms=st.sampled_from([1, 900, 5_000, BOUNDS.lost_reset_ms]))
     def time_passes(self, passed_ms: int) -> None:
         self.now_ms += passed_ms
 

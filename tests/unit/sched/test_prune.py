@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from tests.unit.sched.support import KEPT, START_MS, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply import prune
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.prune import archive_of, prunable
@@ -154,7 +154,7 @@ def test_pruning_reduces_the_state_and_the_snapshot(cluster: Cluster):
         finished(cluster, f"j{number}", count=4, results=b"\x94\xc4\x64" + b"r" * 100)
     full = len(b"".join(cluster.machine.snapshot()))
     assert full > empty + 60 * 100
-    cluster.now_ms += LIMITS.submit_window_ms + 3_600_000 + 1
+    cluster.now_ms += BOUNDS.submit_window_ms + 3_600_000 + 1
 
     assert prune_all(cluster) == 60
 

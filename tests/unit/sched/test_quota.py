@@ -14,6 +14,7 @@ from tiflow.errors import ResourceExhausted
 from tiflow.sched.apply.prune import prunable
 from tiflow.sched.plan.duties import due_wakes
 from tiflow.sched.plan.explain import explain
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     AddGroup,
     BlockTasks,
@@ -34,7 +35,6 @@ from tiflow.sched.state.commands import (
     SuspendJob,
     WriteCheckpoints,
 )
-from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import Job, Placement, Saved, Secret
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level, QuotaExceeded, memory_quota, shortage
 from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Command, GroupSpec, JobSpec, Python
@@ -179,7 +179,7 @@ def test_the_default_project_has_the_documented_scale():
     state = Cluster().state
     jobs = 100_000 * (JOB_BYTES + GROUP_BYTES + KIB) + (512 << 20)
 
-    assert state.limits == ClusterLimits()
+    assert state.bounds == Bounds()
     assert not shortage(state, "default", Need(jobs), Level.SUBMITTED)
     assert not shortage(state, "default", Need(2 << 30), Level.RUNNING)
 

@@ -10,7 +10,7 @@ from tiflow.errors import (
     FailedPrecondition,
     NotFound,
 )
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.tasks import backoff_ms
 from tiflow.sched.query.tasks import newest_rows, progress, results, task_state
 from tiflow.sched.state.commands import (
@@ -92,7 +92,7 @@ def test_a_late_repeat_of_a_submission_does_not_run_a_deleted_job_again(cluster)
     cluster.apply(CancelJob("j"))
     cluster.apply(DeleteJob("j"))
 
-    cluster.now_ms += LIMITS.submit_window_ms + 1
+    cluster.now_ms += BOUNDS.submit_window_ms + 1
 
     assert cluster.apply(SubmitJob(job.spec, job.token, submitted_ms)).uid == job.uid
     with pytest.raises(FailedPrecondition, match="older than 24 h"):
@@ -104,7 +104,7 @@ def test_a_late_repeat_of_a_submission_returns_the_job_if_it_still_exists(cluste
     job = cluster.submit("j")
     submitted_ms = cluster.now_ms
 
-    cluster.now_ms += LIMITS.submit_window_ms + 1
+    cluster.now_ms += BOUNDS.submit_window_ms + 1
 
     assert cluster.apply(SubmitJob(job.spec, job.token, submitted_ms)).uid == job.uid
 

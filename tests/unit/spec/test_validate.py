@@ -21,11 +21,11 @@ from tiflow.spec.model import (
     Framework,
     GroupSpec,
     JobSpec,
-    Limits,
     PlacementPolicy,
     Python,
     RetryPolicy,
     Selector,
+    Ulimits,
 )
 from tiflow.spec.rules import Rule
 from tiflow.spec.validate import check_group, check_job
@@ -95,7 +95,9 @@ def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
         resources=draw(resources),
         placement=draw(placements),
         after=tuple(After(other, draw(st.sampled_from(["success", "always"]))) for other in before),
-        limits=draw(st.sampled_from([Limits(), Limits(16 << 20, 16, 64 << 10), Limits(1 << 50, 1 << 20, 1 << 40)])),
+        ulimits=draw(
+            st.sampled_from([Ulimits(), Ulimits(16 << 20, 16, 64 << 10), Ulimits(1 << 50, 1 << 20, 1 << 40)])
+        ),
     )
 
 
@@ -134,7 +136,7 @@ def test_a_job_master_and_its_workers_are_accepted():
     check_group(GroupSpec("w", worker, 2, items_encode([{"part": 1}, {"part": 2}])))
 
 
-@pytest.mark.parametrize("kind", [JobSpec, GroupSpec, RetryPolicy, PlacementPolicy, Limits, Selector, After])
+@pytest.mark.parametrize("kind", [JobSpec, GroupSpec, RetryPolicy, PlacementPolicy, Ulimits, Selector, After])
 def test_every_number_has_bounds(kind: type):
     unbounded = [
         field.name
@@ -213,7 +215,7 @@ def of(**changes: object) -> JobSpec:
         (of(resources={"a b": 1}), 'resources = "a b": must be 1 to 128 letters'),
         (of(resources={f"r{i}": 1 for i in range(33)}), "resources: must have 0 to 32 entries, got 33"),
         (of(placement=PlacementPolicy("x")), 'placement.strategy = "x": must be one of spread, binpack'),
-        (of(limits=Limits(open_files=3)), "limits.open_files = 3: must be between 16 and 1048576"),
+        (of(ulimits=Ulimits(open_files=3)), "ulimits.open_files = 3: must be between 16 and 1048576"),
         (of(timeout_ms=-1_500), "timeout_ms = -1500: must be between 0 and 2592000000"),
         (of(directory=Path("/")), 'directory = "/": must be a string, not PosixPath'),
         (of(grace_ms=3_600_001), "grace_ms = 3600001: must be between 0 and 3600000"),

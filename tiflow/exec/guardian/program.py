@@ -56,7 +56,7 @@ def become(
             env |= {MEMBER_FD_VARIABLE: str(fds[2])}
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
-        limits = command.limits
+        limits = command.ulimits
         try:
             enter_box()
         except OSError as error:

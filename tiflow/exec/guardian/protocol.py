@@ -19,7 +19,7 @@ from msgspec import Struct, convert, to_builtins
 from tiflow.base.values import show_bytes
 from tiflow.exec.sandbox.entry import BoxSpec
 from tiflow.exec.worker.main import Settings
-from tiflow.spec.model import Limits
+from tiflow.spec.model import Ulimits
 
 
 class Message(Struct, frozen=True, tag=True):
@@ -67,7 +67,7 @@ class StartCommand(Message, frozen=True):
     env: dict[str, str]
     cwd: str
     directory: str = ""  #: the working directory instead of `cwd`, if it exists on this machine
-    limits: Limits = Limits()
+    ulimits: Ulimits = Ulimits()
     #: The placement and the index of the task, if the exit code is its whole outcome. The guardian can then report
     #: the task after the agent has died.
     task: tuple[int, int] | None = None

@@ -278,15 +278,15 @@ class Guardian:
             os._exit(70)
 
     def _run_command(self, command: protocol.StartCommand, fds: list[int]) -> None:
-        bounded = self._cgroups is not None and self._cgroups.enter(command.token, command.limits.memory_bytes)
+        bounded = self._cgroups is not None and self._cgroups.enter(command.token, command.ulimits.memory_bytes)
         self._execute(command, fds, bounded=bounded)
 
     def _run_launcher(self, name: str, sock: socket.socket) -> None:
         bounded = self._cgroups is not None and self._cgroups.enter(name, 0)
         command, fds = launchers.receive(sock)
-        if self._cgroups is not None and bounded and command.limits.memory_bytes:
+        if self._cgroups is not None and bounded and command.ulimits.memory_bytes:
             try:
-                cgroups.limit_memory(f"{self._cgroups.path}/{name}", command.limits.memory_bytes)
+                cgroups.limit_memory(f"{self._cgroups.path}/{name}", command.ulimits.memory_bytes)
             except OSError:
                 bounded = False
         self._execute(command, fds, bounded=bounded)

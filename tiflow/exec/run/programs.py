@@ -188,7 +188,7 @@ class ProgramDriver(Driver[P]):
             env,
             cwd=cwd or process.start_dir,
             directory="" if cwd else spec.directory,
-            limits=spec.limits,
+            ulimits=spec.ulimits,
             task=task,
             grace_ms=grace_ms,
             timeout_ms=spec.timeout_ms,

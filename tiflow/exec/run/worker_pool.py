@@ -234,5 +234,5 @@ def _key(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.limits, "gpu" in spec.resources),
+        (spec.threads, spec.ulimits, "gpu" in spec.resources),
     )

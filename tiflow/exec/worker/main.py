@@ -28,7 +28,7 @@ from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
 from tiflow.exec.worker.functions import Batch, Functions
-from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_limits, resident_bytes
+from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
 from tiflow.python import running
@@ -43,9 +43,9 @@ from tiflow.spec.model import (
     RESULT_INLINE_BYTES_MAX,
     TRACEBACK_CHARS_MAX,
     GroupSpec,
-    Limits,
     Python,
     Result,
+    Ulimits,
 )
 
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
@@ -108,7 +108,7 @@ _encode = msgpack.Encoder().encode
 _decode_batch = msgpack.Decoder(Batch).decode  # slow to create, so not in each worker process
 
 
-_UNLIMITED = Limits()
+_UNLIMITED = Ulimits()
 _NONE = _encode(None)
 _variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 
@@ -388,8 +388,8 @@ class Worker:
             if batch.spec.files is not None:
                 self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
-            if batch.spec.limits != _UNLIMITED or self._settings.lent:
-                apply_limits(batch.spec.limits, self._settings.cgroup, self._settings.lent)
+            if batch.spec.ulimits != _UNLIMITED or self._settings.lent:
+                apply_ulimits(batch.spec.ulimits, self._settings.cgroup, self._settings.lent)
             if batch.spec.packages is not None or batch.spec.files is not None:
                 os.environ.update(batch.variables)
                 self._paths = task_paths.completed(batch.spec, self._settings.work_dir, os.environ, batch.variables)

@@ -8,7 +8,7 @@ import time
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.cgroups import Cgroups, limit_lent
 from tiflow.exec.linux.trees import make_work_dir, make_writable, remove_tree
-from tiflow.spec.model import Limits
+from tiflow.spec.model import Ulimits
 
 _MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -19,15 +19,15 @@ def resident_bytes() -> int:
     return int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
 
 
-def apply_limits(limits: Limits, cgroup: str, lent: tuple[int, ...]) -> None:
+def apply_ulimits(ulimits: Ulimits, cgroup: str, lent: tuple[int, ...]) -> None:
     """Limit this process and its future children permanently. `cgroup`: path of a cgroup to create for the memory
     limit. `lent`: instead, see `Cgroups.lend`. Without both, the limit applies to each process."""
-    bounded = limit_lent(lent, limits.memory_bytes)
-    if limits.memory_bytes and cgroup:
+    bounded = limit_lent(lent, ulimits.memory_bytes)
+    if ulimits.memory_bytes and cgroup:
         directory, token = os.path.split(cgroup)
-        bounded = Cgroups(directory, memory=True).enter(token, limits.memory_bytes)
-    memory_bytes = 0 if bounded else limits.memory_bytes
-    procs.limit(memory_bytes=memory_bytes, open_files=limits.open_files, nice=limits.nice)
+        bounded = Cgroups(directory, memory=True).enter(token, ulimits.memory_bytes)
+    memory_bytes = 0 if bounded else ulimits.memory_bytes
+    procs.limit(memory_bytes=memory_bytes, open_files=ulimits.open_files, nice=ulimits.nice)
 
 
 class WorkDirectory:

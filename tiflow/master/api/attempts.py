@@ -131,7 +131,7 @@ class AttemptService:
 
     def _copy(self, state: State, job: Job, from_row: int) -> State:
         copy, current = state.copy_of(job, from_row), self._context.state
-        copy.executors, copy.limits = current.executors.copy(), current.limits  # an archived job has neither
+        copy.executors, copy.bounds = current.executors.copy(), current.bounds  # an archived job has neither
         return copy
 
     def _candidates(self, job: Job) -> set[str]:

@@ -118,7 +118,7 @@ class Takeover:
         await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, origin=lost.origin))
         await self._proposer.propose(PlaceTasks((), first_id=lost.next_fence))
         history = History(self._engine, lost.cluster_id)
-        ended = await asyncio.to_thread(history.submissions, state.limits.clients_max)
+        ended = await asyncio.to_thread(history.submissions, state.bounds.clients_max)
         for start in range(0, len(ended), SUBMISSIONS_AT_ONCE):
             part = tuple(ended[start : start + SUBMISSIONS_AT_ONCE])
             await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor, ended=part))

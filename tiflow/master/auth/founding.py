@@ -24,13 +24,13 @@ from tiflow.master.auth.identity import DAYS
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.bounds import Bounds
 from tiflow.security.certificates import is_key_of, new_authority
 from tiflow.security.files import write_file
 from tiflow.security.tls import shown_authorities, trust_on_first_use
 
 FILE_NAME = "open-join.json"
-OPEN_JOIN_MS = ClusterLimits().open_join_ms
+OPEN_JOIN_MS = Bounds().open_join_ms
 CALL_S = 3.0
 RETRY_S = 0.5
 

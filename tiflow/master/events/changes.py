@@ -141,7 +141,7 @@ def _note_executors(period: _Period, draft: Draft, revision: int) -> None:
     if names := {*draft.drains, *draft.failures}:
         uids += [one.uid for one in state.executors.values() if one.name in names]
     dead = len(state.dead) + sum(not one.alive for one in draft.executors.values() if one)
-    uids += list(state.dead)[: max(0, dead - state.limits.executors_dead_max)]  # the commit removes them
+    uids += list(state.dead)[: max(0, dead - state.bounds.executors_dead_max)]  # the commit removes them
     for uid in uids:
         period.executors.pop(uid, 0)
         period.executors[uid] = revision

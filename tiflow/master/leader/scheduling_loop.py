@@ -21,8 +21,9 @@ from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.term import Term
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.plan.duties import due, due_timers, due_wakes, next_due_ms
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
@@ -30,10 +31,9 @@ from tiflow.sched.state.commands import (
     ExpireExecutor,
     ExpireJob,
     MarkState,
-    SetLimits,
+    SetBounds,
 )
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.limits import ClusterLimits
 
 WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
@@ -63,7 +63,7 @@ class SchedulingLoop:
         self._dispatcher = dispatcher
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._wake_s = 0.0
-        self._limits = limits_of(term.config)
+        self._bounds = bounds_of(term.config)
 
     async def run(self) -> NoReturn:
         """Run the loop, and retry if the disk is full. Leases are still renewed in the meantime."""
@@ -96,7 +96,7 @@ class SchedulingLoop:
                 and (timers := due_timers(state, self._proposer.wall_ms()))
             ):
                 await self._proposer.propose_internal(timers)
-            await self._set_limits(state)
+            await self._set_bounds(state)
             await self._wake_jobs(loop.time())
             await self._mark_state(loop.time())
             self._dispatcher.send_ended_jobs()
@@ -107,11 +107,11 @@ class SchedulingLoop:
             else:
                 await self._wait_for_work(loop)
 
-    async def _set_limits(self, state: State) -> None:
-        """Apply the limits of this release and of this leader's settings once the upgrade is finalized."""
-        if state.limits != self._limits and state.format == FORMAT:
-            await self._proposer.propose_internal(SetLimits(self._limits))
-            log.info("limits_set", limits=self._limits)
+    async def _set_bounds(self, state: State) -> None:
+        """Apply the bounds of this release and of this leader's settings once the upgrade is finalized."""
+        if state.bounds != self._bounds and state.format == FORMAT:
+            await self._proposer.propose_internal(SetBounds(self._bounds))
+            log.info("bounds_set", bounds=self._bounds)
 
     async def _wake_jobs(self, now_s: float) -> None:
         if self._machine.state.in_need and now_s >= self._wake_s:
@@ -163,10 +163,10 @@ class SchedulingLoop:
             raise AssertionError(f"unknown duty {command!r}")
 
 
-def limits_of(config: MasterConfig) -> ClusterLimits:
+def bounds_of(config: MasterConfig) -> Bounds:
     memory_bytes = config.metadata.memory_max.bytes
     return replace(
-        LIMITS,
+        BOUNDS,
         memory_bytes_max=memory_bytes,
         project_memory_bytes=int(memory_bytes * config.security.project_share),
         project_data_bytes=config.data.quota.bytes,

@@ -73,7 +73,7 @@ class TaskTimes:
         mean_us = self._mean_us.get(_key(uid, spec))
         if mean_us is None:
             return 0
-        tasks = min(state.limits.backlog_per_slot_max, int(BACKLOG_US / max(mean_us, 1.0)))
+        tasks = min(state.bounds.backlog_per_slot_max, int(BACKLOG_US / max(mean_us, 1.0)))
         # round down to a power of two, so that groups of similar speed share their candidates in a plan
         return 1 << tasks.bit_length() - 1 if tasks else 0
 

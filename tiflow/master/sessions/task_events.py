@@ -4,7 +4,7 @@ from msgspec import convert, msgpack
 
 from tiflow.base.counting import array_length
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.spec.failures import cut
 from tiflow.spec.model import (
@@ -55,8 +55,8 @@ def task_event(event: pb.TaskEvent) -> TaskEvent:
 def _results_problem(event: pb.TaskEvent) -> str:
     """Return what is wrong with the results of an event; "" if they are valid."""
     tasks = event.stop - event.start
-    if (results := array_length(event.results)) > LIMITS.placement_tasks_max:  # too expensive to decode
-        return f"{results} results for at most {LIMITS.placement_tasks_max} tasks"
+    if (results := array_length(event.results)) > BOUNDS.placement_tasks_max:  # too expensive to decode
+        return f"{results} results for at most {BOUNDS.placement_tasks_max} tasks"
     try:
         results = len(_decode_batch(event.results)) if results > 1 else _count_single(event.results)
     except ValueError as error:

@@ -36,7 +36,7 @@ def job_errors(state: State, job: Job) -> JobErrors:
     if forgotten := {(row.group, row.start): row.executor for row in failed if row.executor not in names}:
         steps = last_steps(state.attempt_logs.get(job.uid) or AttemptLog(job.uid), forgotten)
         names |= {forgotten[task]: step.executor for task, step in steps.items()}
-    errors = grouped(failed, names, state.limits.error_chars_later)
+    errors = grouped(failed, names, state.bounds.error_chars_later)
     return JobErrors(errors, progress(groups).failed + job.dropped_failed - sum(one.count for one in errors))
 
 

@@ -53,4 +53,4 @@ async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...
     lists = [uids for key, uids in state.summary_of[project].uids.items() if JobState(key) not in JOB_TERMINAL]
     jobs = (state.job_of(uid) async for uid in in_slices(list(chain(*lists))))
     found = sorted([job.uid async for job in jobs if job and schedule_of(job.id) == name])
-    return tuple(found[-state.limits.schedule_runs_max :])
+    return tuple(found[-state.bounds.schedule_runs_max :])

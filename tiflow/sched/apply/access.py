@@ -50,15 +50,15 @@ def add_token(draft: Draft, command: AddToken) -> AccessToken:
         return known
     for project in token.projects:
         check_not_deleted(state, project)
-    kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.limits.tokens_kept_ms))
-    if len(draft.access.tokens) < state.limits.tokens_max // 2:
+    kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.bounds.tokens_kept_ms))
+    if len(draft.access.tokens) < state.bounds.tokens_max // 2:
         # while there is room, the owner of an expired token is told that it has expired, and not that it is unknown
         fresh = {one.id for one in kept}
         kept = tuple(one for one in draft.access.tokens if one.id in fresh or _is_remembered(one, state.wall_ms))
-    if len(kept) >= state.limits.tokens_max:
+    if len(kept) >= state.bounds.tokens_max:
         raise ResourceExhausted(
-            f"at most {state.limits.tokens_max} tokens can exist, including those that ended in the last "
-            f"{state.limits.tokens_kept_ms // 60_000} minutes; revoke some, and wait"
+            f"at most {state.bounds.tokens_max} tokens can exist, including those that ended in the last "
+            f"{state.bounds.tokens_kept_ms // 60_000} minutes; revoke some, and wait"
         )
     token = replace(token, created_at_ms=state.wall_ms)
     draft.access = replace(draft.access, tokens=(*kept, token))
@@ -87,8 +87,8 @@ def use_token(draft: Draft, command: UseToken) -> None:
 
 def revoke_certificates(draft: Draft, command: RevokeCertificates) -> None:
     state, old = draft.state, draft.access.revoked_names
-    if command.name not in old and len(old) >= state.limits.revoked_names_max:
-        raise ResourceExhausted(f"at most {state.limits.revoked_names_max} names can be revoked; replace the CA")
+    if command.name not in old and len(old) >= state.bounds.revoked_names_max:
+        raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} names can be revoked; replace the CA")
     names = old | {command.name: max(state.wall_ms, old.get(command.name, 0) + 1)}
     names |= {f"{command.name}/{id}": state.wall_ms for id in command.join_tokens}
     draft.access = replace(draft.access, revoked_names=names, revoked_revision=state.revision)
@@ -98,7 +98,7 @@ def open_joining(draft: Draft, command: OpenJoining) -> None:
     if draft.access.open_join is not None or draft.access.secrets:
         return
     state = draft.state
-    left_ms = min(command.until_ms - state.wall_ms, state.limits.open_join_ms)
+    left_ms = min(command.until_ms - state.wall_ms, state.bounds.open_join_ms)
     window = OpenJoin(state.wall_ms + left_ms, state.now_ms + left_ms, masters=command.masters)
     draft.access = replace(draft.access, open_join=window)
 
@@ -122,22 +122,22 @@ def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
     names = {one.name for one in state.executors.values()} | {one.name for one in window.executors}
     if executor.name in names:
         raise Unauthenticated(f"another executor has already joined as {executor.name}")
-    if len(window.executors) >= state.limits.open_join_executors_max:
-        raise Unauthenticated(f"at most {state.limits.open_join_executors_max} executors can join without a token")
+    if len(window.executors) >= state.bounds.open_join_executors_max:
+        raise Unauthenticated(f"at most {state.bounds.open_join_executors_max} executors can join without a token")
     draft.access = replace(access, open_join=replace(window, executors=(*window.executors, executor)))
 
 
 def put_secret(draft: Draft, command: PutSecret) -> Secret | None:
     if command.secret.key_id in draft.access.retired_keys:
         return None
-    limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
+    bounds, secret = draft.state.bounds, replace(command.secret, changed_at_ms=draft.state.wall_ms)
     secrets = draft.access.secrets | {secret.name: secret}
     project = secret.name.partition("/")[0]
     check_not_deleted(draft.state, project)
     sizes = [len(one.sealed) for one in secrets.values() if one.name.startswith(f"{project}/")]
-    if len(sizes) > limits.secrets_max or sum(sizes) > limits.secrets_bytes_max:
+    if len(sizes) > bounds.secrets_max or sum(sizes) > bounds.secrets_bytes_max:
         raise ResourceExhausted(
-            f"project {project} can have at most {limits.secrets_max} secrets with {limits.secrets_bytes_max} bytes; "
+            f"project {project} can have at most {bounds.secrets_max} secrets with {bounds.secrets_bytes_max} bytes; "
             "delete some"
         )
     old = draft.access.secrets.get(secret.name)
@@ -167,7 +167,7 @@ def reseal_secrets(draft: Draft, command: ResealSecrets) -> bool:
     is_complete = all(one.key_id == command.key_id for one in secrets.values())
     retired = access.retired_keys
     if is_complete:
-        retired = tuple(dict.fromkeys((*command.retired_keys, *retired)))[: draft.state.limits.secrets_max]
+        retired = tuple(dict.fromkeys((*command.retired_keys, *retired)))[: draft.state.bounds.secrets_max]
     draft.access = replace(access, secrets=secrets, retired_keys=retired)
     return is_complete
 

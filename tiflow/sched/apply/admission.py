@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tiflow.errors import Rejected
 from tiflow.sched.apply.access import secrets_of
 from tiflow.sched.apply.schedules import spec_of_run
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
@@ -52,7 +53,6 @@ from tiflow.sched.state.commands import (
     UpdateJob,
     WriteCheckpoints,
 )
-from tiflow.sched.state.limits import ClusterLimits
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.field_errors import InvalidField
@@ -73,8 +73,8 @@ from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
-#: The limits of this release. Its leader writes them into the state if the state has other ones.
-LIMITS = ClusterLimits()
+#: The bounds of this release. Its leader writes them into the state if the state has other ones.
+BOUNDS = Bounds()
 
 _Command = TypeVar("_Command", bound=AnyCommand)
 

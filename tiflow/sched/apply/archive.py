@@ -74,7 +74,7 @@ def add_archive_changes(draft: Draft) -> None:
 
 def _has_too_many(draft: Draft, record: JobEvents) -> bool:
     """Events cannot be refused. So those of a project without room move to the archive sooner."""
-    most, count = draft.state.limits.events_max, len(record.events)
+    most, count = draft.state.bounds.events_max, len(record.events)
     if count <= most // 16:
         return False
     job = draft.job(record.uid)

@@ -69,7 +69,7 @@ def _raise_fence(state: Tables, command: WriteCheckpoints) -> dict[str, int | No
     if _is_removed(state, command.uid, holder):
         raise FailedPrecondition(f"worker {holder.partition(GROUP_SEPARATOR)[0]} has been removed from its job")
     fences: dict[str, int | None] = {}
-    if holder not in known and len(known) >= (most := state.limits.job_fences_max):
+    if holder not in known and len(known) >= (most := state.bounds.job_fences_max):
         fences = {other: None for other in known if _is_removed(state, command.uid, other)}
         if not fences:
             raise ResourceExhausted(f"the checkpoints of a job can have at most {most} holders; reuse their names")
@@ -86,15 +86,15 @@ def _is_removed(state: Tables, uid: int, holder: str) -> bool:
 
 
 def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None], fences: Iterable[str]) -> None:
-    job, limits = state.checkpoints.of(uid), state.limits
+    job, bounds = state.checkpoints.of(uid), state.bounds
     old = [job.values[key] for key in values if key in job.values]
     new = [saved for saved in values.values() if saved is not None]
     keys, size = len(new) - len(old), sum(one.size for one in new) - sum(one.size for one in old)
-    if keys > 0 and len(job.values) + keys > limits.job_checkpoints_max:
-        raise ResourceExhausted(f"a job can have at most {limits.job_checkpoints_max} checkpoints; delete some")
-    if size > 0 and job.bytes + size > limits.job_checkpoint_bytes_max:
+    if keys > 0 and len(job.values) + keys > bounds.job_checkpoints_max:
+        raise ResourceExhausted(f"a job can have at most {bounds.job_checkpoints_max} checkpoints; delete some")
+    if size > 0 and job.bytes + size > bounds.job_checkpoint_bytes_max:
         raise ResourceExhausted(
-            f"the checkpoints of a job can have at most {limits.job_checkpoint_bytes_max} bytes; delete some"
+            f"the checkpoints of a job can have at most {bounds.job_checkpoint_bytes_max} bytes; delete some"
         )
     inline_bytes = sum(len(one.value) for one in new) - sum(len(one.value) for one in old)
     rows = keys + sum(holder not in job.fences for holder in fences)

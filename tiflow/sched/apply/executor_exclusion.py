@@ -26,20 +26,20 @@ def record_failed_start(draft: Draft, executor: Executor, group: Group, error: s
     job = draft.job(group.uid)
     if not group.succeeded and job and any(one.name != group.name for one in draft.groups_of(job)):
         return  # the successes of other groups say nothing about this program
-    failures, limits = _failures(draft, executor), draft.state.limits
-    jobs = tuple(dict.fromkeys((*failures.jobs, group.uid)))[-limits.unstarted_jobs_max :]
-    fewest = limits.unstarted_jobs
+    failures, bounds = _failures(draft, executor), draft.state.bounds
+    jobs = tuple(dict.fromkeys((*failures.jobs, group.uid)))[-bounds.unstarted_jobs_max :]
+    fewest = bounds.unstarted_jobs
     if sum(_has_successes(draft, job) for job in jobs) < fewest:
         draft.failures[executor.name] = replace(failures, at_ms=draft.state.now_ms, jobs=jobs)
         return
     reason = f"tasks of {fewest} jobs could not start on it, and others of them succeeded elsewhere: {error}"
     projects = {job.spec.project for uid in jobs if _has_successes(draft, uid) and (job := draft.job(uid))}
     if len(projects) == 1 and draft.state.projects.keys() - projects:
-        until_ms = max(failures.excluded_until_ms, draft.state.now_ms + limits.excluded_ms)
-        reason, count = reason[: limits.error_chars_max], max(failures.count, 1)
+        until_ms = max(failures.excluded_until_ms, draft.state.now_ms + bounds.excluded_ms)
+        reason, count = reason[: bounds.error_chars_max], max(failures.count, 1)
         draft.failures[executor.name] = Failures(executor.name, count, reason, draft.state.now_ms, until_ms)
     else:
-        _fail(draft, executor, reason, max(failures.count, limits.failures_free) + 1)
+        _fail(draft, executor, reason, max(failures.count, bounds.failures_free) + 1)
 
 
 def record_success(draft: Draft, executor: Executor) -> None:
@@ -55,14 +55,14 @@ def _failures(draft: Draft, executor: Executor) -> Failures:
 
 
 def _fail(draft: Draft, executor: Executor, reason: str, count: int) -> None:
-    now_ms, limits = draft.state.now_ms, draft.state.limits
+    now_ms, bounds = draft.state.now_ms, draft.state.bounds
     until_ms = 0
-    if count > limits.failures_free:
+    if count > bounds.failures_free:
         # also limit the exponent, because the count may grow for years
         until_ms = now_ms + min(
-            limits.excluded_ms << min(count - limits.failures_free - 1, 30), limits.excluded_ms_max
+            bounds.excluded_ms << min(count - bounds.failures_free - 1, 30), bounds.excluded_ms_max
         )
-    draft.failures[executor.name] = Failures(executor.name, count, reason[: limits.error_chars_max], now_ms, until_ms)
+    draft.failures[executor.name] = Failures(executor.name, count, reason[: bounds.error_chars_max], now_ms, until_ms)
 
 
 def _has_successes(draft: Draft, uid: int) -> bool:

@@ -32,8 +32,8 @@ def register_executor(draft: Draft, command: RegisterExecutor) -> Executor:
             " data directory; stop it, or use another name"
         )
     newly_alive = old is None or not old.alive
-    if newly_alive and len(state.executors) - len(state.dead) >= state.limits.executors_max:
-        raise ResourceExhausted(f"at most {state.limits.executors_max} executors can be alive; stop some")
+    if newly_alive and len(state.executors) - len(state.dead) >= state.bounds.executors_max:
+        raise ResourceExhausted(f"at most {state.bounds.executors_max} executors can be alive; stop some")
     if old is not None:
         if old.alive:
             record_crash(draft, old, REPLACED)
@@ -83,9 +83,9 @@ def drain_executor(draft: Draft, command: DrainExecutor) -> Drain:
     state = draft.state
     find_executor(state, command.name)
     old = state.drains.get(command.name)
-    if old is None and len(state.drains) >= state.limits.drains_max:
+    if old is None and len(state.drains) >= state.bounds.drains_max:
         raise ResourceExhausted(
-            f"at most {state.limits.drains_max} executors can be drained; undrain those that no longer exist"
+            f"at most {state.bounds.drains_max} executors can be drained; undrain those that no longer exist"
         )
     deadlines = [] if old is None or not old.deadline_at_ms else [old.deadline_at_ms]
     if command.deadline_ms is not None:

@@ -53,7 +53,7 @@ def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
     earlier = state.job_of(schedule.follow_up.uid) if schedule.follow_up else None
     if schedule.spec.on_failure is None or (earlier is not None and not earlier.ended_at_ms):
         return schedule
-    error = schedule.note[: state.limits.error_chars_max]
+    error = schedule.note[: state.bounds.error_chars_max]
     cause = Cause("not-started", error=error, schedule=schedule.name, ended_at_ms=state.wall_ms)
     run_key = derive_key(state.origin, schedule.spec.project, "run", schedule.name, schedule.last_at_ms)
     key = derive_key(run_key, cause.state, 1)
@@ -99,4 +99,4 @@ def _error(draft: Draft, job: Job) -> str:
     of_task = f"task {first.group}/{first.start}: {first.error}" if first else ""
     if (job.spec.framework or job.spec.durable) and job.failure:  # it has the error of the job master
         of_task = ""
-    return ": ".join(filter(None, (job.failure, of_task)))[: draft.state.limits.error_chars_max]
+    return ": ".join(filter(None, (job.failure, of_task)))[: draft.state.bounds.error_chars_max]

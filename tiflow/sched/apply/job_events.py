@@ -19,8 +19,8 @@ def note_build(draft: Draft, command: NoteBuild) -> None:
 
 def append_events(draft: Draft, command: AnyCommand) -> None:
     """Add the time and the caller to the events of a command, and append them to the histories."""
-    state, limits = draft.state, draft.state.limits
-    by = _caller(command)[: limits.event_by_chars_max]
+    state, bounds = draft.state, draft.state.bounds
+    by = _caller(command)[: bounds.event_by_chars_max]
     for job in draft.jobs.values():
         if job.uid not in draft.new_events:
             continue
@@ -28,11 +28,11 @@ def append_events(draft: Draft, command: AnyCommand) -> None:
         for reported in draft.new_events[job.uid].values():
             event = _with_totals(draft, job, reported)
             if event is not None:
-                detail = event.detail[: limits.event_chars_max]
+                detail = event.detail[: bounds.event_chars_max]
                 events.append(replace(event, detail=detail, revision=state.revision, at_ms=state.wall_ms, by=by))
         if events:
             history = state.events.get(job.uid) or JobEvents(job.uid, ())
-            draft.events[job.uid] = _extended(history, events, limits.events_max)
+            draft.events[job.uid] = _extended(history, events, bounds.events_max)
 
 
 def _caller(command: AnyCommand) -> str:

@@ -81,15 +81,15 @@ def start_job(
 ) -> Job:
     """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
     raises."""
-    state, limits = draft.state, draft.state.limits
+    state, bounds = draft.state, draft.state.bounds
     existing = state.jobs.get(spec.id)
     if existing is not None and existing.token == token:
         return existing
     if existing is not None or spec.id in state.archived_jobs.uids:
         raise id_is_taken(spec.id)
-    if state.now_ms - token_at_ms > limits.submit_window_ms:
+    if state.now_ms - token_at_ms > bounds.submit_window_ms:
         # a job with this token may have run and been deleted: it must not run twice
-        hours = limits.submit_window_ms // 3_600_000
+        hours = bounds.submit_window_ms // 3_600_000
         raise FailedPrecondition(
             f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
         )
@@ -191,7 +191,7 @@ def delete_job(draft: Draft, command: DeleteJob) -> None:
 
 def check_deletions(state: Tables, count: int) -> None:
     """Raise ResourceExhausted if there is no room for the notes of more deletions."""
-    if len(state.deleted) + count > (most := state.limits.deleted_max):
+    if len(state.deleted) + count > (most := state.bounds.deleted_max):
         raise ResourceExhausted(
             f"{most} deletions of jobs are not in the metadata database yet; check that it can be reached "
             "(`tiflow status -o wide`)"
@@ -235,7 +235,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
         return  # the result can still be fetched
     _run_again(draft, job, command.row, bit)
     if not command.missing and command.others_from >= 0:
-        stop = min(job.result_rows, command.others_from + state.limits.rerun_rows_max)
+        stop = min(job.result_rows, command.others_from + state.bounds.rerun_rows_max)
         for number in range(command.others_from, stop):
             other = draft.results.get((job.uid, number)) or state.results.get((job.uid, number))
             if other is None or (other.executor, other.incarnation) != (row.executor, row.incarnation):

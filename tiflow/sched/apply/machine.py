@@ -106,9 +106,9 @@ from tiflow.sched.state.commands import (
     RevokeToken,
     RewindSchedule,
     SendSignal,
+    SetBounds,
     SetFormat,
     SetHold,
-    SetLimits,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -222,8 +222,8 @@ def _set_format(draft: Draft, command: SetFormat) -> None:
     draft.origin = draft.origin or command.origin
 
 
-def _set_limits(draft: Draft, command: SetLimits) -> None:
-    draft.limits = command.limits
+def _set_bounds(draft: Draft, command: SetBounds) -> None:
+    draft.bounds = command.bounds
 
 
 def _mark_state(draft: Draft, _command: MarkState) -> None:
@@ -300,7 +300,7 @@ HANDLERS: dict[type, Handler] = {
     PutSecret: put_secret,
     DeleteSecret: delete_secret,
     ResealSecrets: reseal_secrets,
-    SetLimits: _set_limits,
+    SetBounds: _set_bounds,
     MarkState: _mark_state,
     AddGroup: add_group,
     CloseGroups: close_groups,

@@ -49,17 +49,17 @@ def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int, level
     Raises:
         ResourceExhausted: A limit of the job or a quota of the project, would be exceeded.
     """
-    state, limits = draft.state, draft.state.limits
+    state, bounds = draft.state, draft.state.bounds
     existing = [group for group in state.groups_of(job) if (job.uid, group.name) not in draft.dropped]
-    if len(existing) >= limits.pool_groups_max:
+    if len(existing) >= bounds.pool_groups_max:
         raise ResourceExhausted(
-            f"job {job.id} can have at most {limits.pool_groups_max} groups; fetch results and drop ended groups"
+            f"job {job.id} can have at most {bounds.pool_groups_max} groups; fetch results and drop ended groups"
         )
-    if sum(group.count for group in existing) + spec.count > limits.pool_tasks_max:
-        raise ResourceExhausted(f"job {job.id} can have at most {limits.pool_tasks_max} tasks at the same time")
-    if job.added_bytes + spec_bytes > limits.pool_bytes_max:
+    if sum(group.count for group in existing) + spec.count > bounds.pool_tasks_max:
+        raise ResourceExhausted(f"job {job.id} can have at most {bounds.pool_tasks_max} tasks at the same time")
+    if job.added_bytes + spec_bytes > bounds.pool_bytes_max:
         raise ResourceExhausted(
-            f"the groups of job {job.id} can have at most {limits.pool_bytes_max} bytes at the same time"
+            f"the groups of job {job.id} can have at most {bounds.pool_bytes_max} bytes at the same time"
         )
     dropped_bytes = state.jobs[job.id].added_bytes - job.added_bytes
     more_bytes = spec_bytes - dropped_bytes + GROUP_BYTES * (1 - len(draft.dropped))

@@ -21,8 +21,8 @@ def set_project(draft: Draft, command: SetProject) -> Project:
             f"project {command.name} was deleted, but some of its jobs are left; finish the deletion with "
             f"`tiflow project delete {command.name}`"
         )
-    if command.name not in draft.state.projects and len(draft.state.projects) >= draft.state.limits.projects_max:
-        raise ResourceExhausted(f"at most {draft.state.limits.projects_max} projects can exist; delete some")
+    if command.name not in draft.state.projects and len(draft.state.projects) >= draft.state.bounds.projects_max:
+        raise ResourceExhausted(f"at most {draft.state.bounds.projects_max} projects can exist; delete some")
     project = Project(
         command.name,
         command.slots_max,
@@ -58,8 +58,8 @@ def _begin_deletion(draft: Draft, name: str) -> None:
             f"project {name} has {live} jobs that have not ended; cancel them first, with "
             f"`tiflow job cancel --all --project {name}`"
         )
-    if name not in access.deleted_projects and len(access.deleted_projects) >= state.limits.revoked_names_max:
-        raise ResourceExhausted(f"at most {state.limits.revoked_names_max} names of projects can be deleted")
+    if name not in access.deleted_projects and len(access.deleted_projects) >= state.bounds.revoked_names_max:
+        raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} names of projects can be deleted")
     draft.projects[name] = None
     draft.schedules.update((key, None) for key, one in state.schedules.items() if one.spec.project == name)
     draft.submissions.update((client, None) for client in state.submissions if project_in(client) == name)

@@ -68,7 +68,7 @@ def prunable(
 
 def _droppable_deletions(state: Tables, persisted: int) -> int:
     """Return the revision up to which the notes of deletions can be dropped; 0: all notes must stay."""
-    kept = min(DELETIONS_KEPT, state.limits.deleted_max // 2)
+    kept = min(DELETIONS_KEPT, state.bounds.deleted_max // 2)
     if len(state.deleted) <= kept:
         return 0
     oldest = next(iter(state.deleted.values()))

@@ -44,7 +44,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     if job.spec.framework and not job.closed:
         _check_selection(job, groups, command)
         return _start_waiting(draft, job, groups, command)
-    _check_ended(job, groups, command, state.limits.retried_failures_max)
+    _check_ended(job, groups, command, state.bounds.retried_failures_max)
     check_job_fits(state, job.spec)
     job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, follow_up=None)
     job = with_deadlines(job, state.now_ms)

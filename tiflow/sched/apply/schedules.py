@@ -40,7 +40,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         return known
     if known is not None and not command.replaces:
         raise AlreadyExists(f"schedule {command.name} already exists; use another name, or --replace (replace=True)")
-    project, most = command.spec.project, state.limits.schedules_max
+    project, most = command.spec.project, state.bounds.schedules_max
     more_bytes = JOB_BYTES + command.spec_bytes
     if known is not None and known.spec.project == project:
         more_bytes = command.spec_bytes - known.spec_bytes
@@ -99,9 +99,9 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
     state, schedule = draft.state, find_schedule(draft.state, command.name)
     spec = spec_of_run(schedule, command)
     known = state.jobs.get(command.job_id)
-    if known is None and len(active_runs(state, schedule)) >= state.limits.schedule_runs_max:
+    if known is None and len(active_runs(state, schedule)) >= state.bounds.schedule_runs_max:
         raise ResourceExhausted(
-            f"schedule {schedule.name} can have at most {state.limits.schedule_runs_max} active runs; cancel some"
+            f"schedule {schedule.name} can have at most {state.bounds.schedule_runs_max} active runs; cancel some"
         )
     job = submit_once(draft, spec, command)
     if isinstance(job, Job) and job.uid == state.revision:
@@ -189,7 +189,7 @@ def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job |
         return None, RunOutcome("skipped")
     if live and schedule.overlap == "skip":
         return None, RunOutcome("skipped", live[-1].id)
-    if len(live) >= draft.state.limits.schedule_runs_max:
+    if len(live) >= draft.state.bounds.schedule_runs_max:
         return None, RunOutcome("skipped", active_runs=len(live))
     if command.failure:
         return None, RunOutcome("failed", detail=command.failure)
@@ -213,7 +213,7 @@ def _warn_of_empty_groups(draft: Draft, schedule: Schedule, run: Job, command: F
             continue
         why = f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty"
         warnings.append(f"group {group.name} has no tasks: {why}")
-    warning = "; ".join(warnings)[: draft.state.limits.error_chars_max]
+    warning = "; ".join(warnings)[: draft.state.bounds.error_chars_max]
     if warning:
         draft.add_event(run.uid, JobEvent("warning", warning))
     return warning
@@ -234,7 +234,7 @@ def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
     """Return the schedule with the new run. It forgets its oldest ended runs, which stay like any other job."""
     runs = runs_of(draft.state, schedule)
     ended = [run.uid for run in runs if run.ended_at_ms]
-    forgotten = set(ended[: -draft.state.limits.schedule_ended_runs])
+    forgotten = set(ended[: -draft.state.bounds.schedule_ended_runs])
     listed = [run.uid for run in runs if run.uid not in forgotten]
     archived = tuple(run for run in schedule.archived_runs if run.uid not in forgotten)
     return replace(schedule, runs=(*listed, job.uid), archived_runs=archived)

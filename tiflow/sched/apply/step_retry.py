@@ -102,5 +102,5 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     draft.add_event(uid, JobEvent("retried"))
     if gone:
         warning = f"children that were deleted or have expired begin again, with the same keys: {', '.join(gone)}"
-        draft.add_event(uid, JobEvent("warning", warning[: state.limits.error_chars_max]))
+        draft.add_event(uid, JobEvent("warning", warning[: state.bounds.error_chars_max]))
     return children

@@ -130,8 +130,8 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
 
 def _without_old_groups(draft: Draft, job: Job) -> Job:
     """Drop the older half of the ended groups if there are many. The steps have their outcomes."""
-    limits, groups = draft.state.limits, draft.state.group_names[job.uid]
-    if len(groups) < limits.step_groups_kept and job.added_bytes < limits.pool_bytes_max // 4:
+    bounds, groups = draft.state.bounds, draft.state.group_names[job.uid]
+    if len(groups) < bounds.step_groups_kept and job.added_bytes < bounds.pool_bytes_max // 4:
         return job
     ended = [one.name for one in draft.state.groups_of(job) if one.steps and one.ended]
     return drop_groups(draft, job, tuple(ended[: (len(ended) + 1) // 2]))
@@ -193,11 +193,11 @@ def _master(draft: Draft, uid: int) -> Group:
 
 def _excess(state: Tables, job: Job) -> str:
     """Return why a job may have no more steps; "": it may."""
-    limits, steps = state.limits, state.steps.of(job.uid)
-    if len(steps.steps) >= limits.job_steps_max:
-        return f"it has {limits.job_steps_max} steps, which is the limit; let other jobs do parts of the work"
-    if steps.size_bytes >= limits.job_step_bytes_max:
-        return f"its steps have {limits.job_step_bytes_max} bytes, which is the limit; return less from them"
+    bounds, steps = state.bounds, state.steps.of(job.uid)
+    if len(steps.steps) >= bounds.job_steps_max:
+        return f"it has {bounds.job_steps_max} steps, which is the limit; let other jobs do parts of the work"
+    if steps.size_bytes >= bounds.job_step_bytes_max:
+        return f"its steps have {bounds.job_step_bytes_max} bytes, which is the limit; return less from them"
     return ""
 
 
@@ -229,11 +229,11 @@ def send_signal(draft: Draft, command: SendSignal) -> None:
         raise FailedPrecondition(f"job {job.id} takes no signals, because it is not a function of @tiflow.workflow")
     if job.closed:
         raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended or is being stopped")
-    limits = state.limits
-    if len(steps.signals) >= limits.job_signals_max or steps.size_bytes >= limits.job_step_bytes_max // 2:
+    bounds = state.bounds
+    if len(steps.signals) >= bounds.job_signals_max or steps.size_bytes >= bounds.job_step_bytes_max // 2:
         raise ResourceExhausted(
-            f"job {job.id} can get at most {limits.job_signals_max} signals, and none once its steps and signals "
-            f"have {limits.job_step_bytes_max // 2} bytes; start another job"
+            f"job {job.id} can get at most {bounds.job_signals_max} signals, and none once its steps and signals "
+            f"have {bounds.job_step_bytes_max // 2} bytes; start another job"
         )
     check_quota(state, job.spec.project, Need(RECORD_BYTES + len(command.data)), Level.RUNNING)
     signal = draft.signals[job.uid, command.token] = Signal(command.token, command.name, command.data)

@@ -42,7 +42,7 @@ def repeated(state: Tables, job_id: str, token: str, token_at_ms: Millis, *, any
     if not is_next and token_at_ms < state.submissions_from_ms:
         raise FailedPrecondition(
             f"job {job_id}: its token is {(state.now_ms - token_at_ms) // 1_000} s old, and more than "
-            f"{state.limits.clients_max} other clients have submitted jobs in that time, so it may have run already; "
+            f"{state.bounds.clients_max} other clients have submitted jobs in that time, so it may have run already; "
             "check that the clocks of client and masters agree"
         )
     return None

@@ -37,7 +37,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     state = draft.state
     running: dict[str, int] = {}
     free: dict[str, int] = {}  #: by project
-    limits = _Limits(state)
+    caps = _Caps(state)
     accepted = []
     draft.next_placement = max(draft.next_placement, command.first_id)
     for place in _with_uid(state, command):
@@ -49,7 +49,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
         if taken > room_max(state, executor):
             continue
         constrained = (place.uid, place.group) in state.constrained
-        if constrained and not limits.allow(executor, group, place.stop - place.start):
+        if constrained and not caps.allow(executor, group, place.stop - place.start):
             continue
         job = state.jobs[state.job_ids[place.uid]]
         project = job.spec.project
@@ -62,7 +62,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
             running[executor.uid] = taken
             free[project] -= place.stop - place.start
             if constrained:
-                limits.take(executor, group, place.stop - place.start)
+                caps.take(executor, group, place.stop - place.start)
             accepted.append(placement)
     return tuple(accepted)
 
@@ -76,7 +76,7 @@ def _with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
     return tuple(replace(place, uid=job.uid) for place in command.places)
 
 
-class _Limits:
+class _Caps:
     """The remaining resources of executors, and tasks per executor, while the parts of a plan are accepted."""
 
     def __init__(self, state: Tables) -> None:
@@ -209,11 +209,11 @@ def lose_placement(draft: Draft, placement: Placement, executor: Executor, reaso
     fails after more losses. If its attempts are unlimited, each further loss counts as a failure instead, so that it
     waits longer and longer. For members of framework jobs, which may run for a year, the count restarts after a
     healthy run."""
-    state, limits = draft.state, draft.state.limits
-    healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= limits.lost_reset_ms
+    state, bounds = draft.state, draft.state.bounds
+    healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= bounds.lost_reset_ms
     lost_on = (executor.uid,) if healthy else (*placement.lost_on, executor.uid)
     group, bits = _remove_tasks(draft, placement, placement.left)
-    often = limits.lost_too_often(lost_on)
+    often = bounds.lost_too_often(lost_on)
     job = draft.job(placement.uid)
     assert job is not None, f"placement {placement.id} has no job"
     retry = group_spec(job, group).retry
@@ -231,7 +231,7 @@ def lose_placement(draft: Draft, placement: Placement, executor: Executor, reaso
     if often:
         failures += 1
         due_at_ms += backoff_ms(retry, placement.uid, placement.start, placement.attempt, failures)
-    while limits.lost_too_often(lost_on):
+    while bounds.lost_too_often(lost_on):
         lost_on = lost_on[1:]
     _add_retries(draft, placement, bits, due_at_ms, failures, lost_on)
 
@@ -296,7 +296,7 @@ def _takes(state: Tables, executor: Executor, place: Place) -> bool:
         executor.alive
         and executor.name not in state.drains
         and executor.incarnation == place.incarnation
-        and 0 < place.stop - place.start <= state.limits.placement_tasks_max
+        and 0 < place.stop - place.start <= state.bounds.placement_tasks_max
     )
 
 
@@ -438,13 +438,13 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
     if not group.closed and _is_free_fault(draft, placement, spec, event):
         _log_attempts(draft, placement, bits, "failed", error, again=True)
         pause_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, 1)
-        due_at_ms = draft.state.now_ms + min(pause_ms, draft.state.limits.fault_backoff_ms)
+        due_at_ms = draft.state.now_ms + min(pause_ms, draft.state.bounds.fault_backoff_ms)
         _add_retries(draft, placement, bits, due_at_ms, placement.failures, (*placement.lost_on, placement.executor))
         return
     healthy = 0 < (spec.retry.backoff_reset_s or 0) * 1_000 <= event.run_ms
     failures = 1 if healthy else placement.failures + 1
     if event.step and group.name == MASTER_GROUP:
-        crash = Crash(event.step, error[: draft.state.limits.error_chars_max])
+        crash = Crash(event.step, error[: draft.state.bounds.error_chars_max])
         draft.groups[group.uid, group.name] = replace(draft.groups[group.uid, group.name], crash=crash)
     if not bits:
         return
@@ -461,7 +461,7 @@ def _is_free_fault(draft: Draft, placement: Placement, spec: GroupSpec, event: T
     """Whether the executor has caused a failure, which then counts like a loss: the tasks run again, preferably
     elsewhere. If that happens again and again, the tasks are the likely cause, and the usual rule applies."""
     is_fault = event.exit_code in (NOT_STARTED, EXECUTOR_FAULT) and not event.final
-    return is_fault and spec.retry.attempts != 0 and len(placement.lost_on) < draft.state.limits.faults_free
+    return is_fault and spec.retry.attempts != 0 and len(placement.lost_on) < draft.state.bounds.faults_free
 
 
 def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
@@ -507,9 +507,9 @@ def _add_retries(
 def _fail(draft: Draft, placement: Placement, bits: int, error: str, event: TaskEvent | None = None) -> None:
     key = (placement.uid, placement.group)
     group = draft.groups[key]
-    limits = draft.state.limits
-    many = group.failed >= limits.errors_whole_max
-    error = error[: limits.error_chars_later if many else limits.error_chars_max]
+    bounds = draft.state.bounds
+    many = group.failed >= bounds.errors_whole_max
+    error = error[: bounds.error_chars_later if many else bounds.error_chars_max]
     draft.groups[key] = replace(group, failed=group.failed + bits.bit_count())
     draft.add_event(placement.uid, JobEvent("failures", error))
     for chunk, mask in _chunks(placement, bits):

@@ -485,7 +485,7 @@ def _room_in(spec: GroupSpec, group: Group) -> int:
 
 def _places(state: State, group: Group, executor: Executor, runs: "_Runs", count: int) -> Iterator[Place]:
     while count:
-        start, stop, attempt = runs.take(min(count, state.limits.placement_tasks_max))
+        start, stop, attempt = runs.take(min(count, state.bounds.placement_tasks_max))
         yield Place(group.uid, group.name, start, stop, attempt, executor.uid, executor.incarnation)
         count -= stop - start
 

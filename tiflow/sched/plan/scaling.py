@@ -131,7 +131,7 @@ class Demands:
                 tally.apart = max(tally.apart, ceil(apart[together] / most))
 
     def _quota(self, project: str) -> int:
-        if too_many_stalled(self._state, project, self._state.limits.stalled_max):
+        if too_many_stalled(self._state, project, self._state.bounds.stalled_max):
             return 0
         return max(0, free_slots(self._state, project) - self._counted[project])
 

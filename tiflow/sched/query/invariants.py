@@ -57,7 +57,7 @@ def _check_job(state: State, job: Job) -> None:
     asked = [group.position for group in groups if group.spec is None]
     assert asked == list(range(len(job.spec.groups))), job
     assert [group.position for group in groups] == sorted({group.position for group in groups}), job
-    assert len(groups) - len(asked) <= min(job.added, state.limits.pool_groups_max), job
+    assert len(groups) - len(asked) <= min(job.added, state.bounds.pool_groups_max), job
     assert not job.added or job.spec.open, job
     assert job.added_bytes == sum(group.spec_bytes for group in groups), job
     assert job.dropped_failed + job.dropped_canceled <= job.dropped, job
@@ -123,8 +123,8 @@ def _check_group(state: State, group: Group) -> None:
     for index, retry in state.retries.get(key, {}).items():
         assert index == retry.index < retry.stop, retry
         assert retry.attempt > 1 or group.steps, retry
-        assert len(set(retry.lost_on)) < state.limits.lost_executors_max, retry
-        assert len(retry.lost_on) < state.limits.losses_max, retry
+        assert len(set(retry.lost_on)) < state.bounds.lost_executors_max, retry
+        assert len(retry.lost_on) < state.bounds.losses_max, retry
         retried = _joined(retried, bitsets.mask(index, retry.stop))
     whole = _joined(_joined(succeeded, failed), _joined(running, retried))
     assert whole >> group.cursor == 0, f"{key}: a task at or after the cursor was placed"
@@ -154,12 +154,12 @@ def _check_placement(state: State, placement: Placement) -> None:
     policy = group_spec(job, state.groups[placement.uid, placement.group]).retry
     assert placement.left, placement
     assert not (placement.started | placement.revoked | placement.blocked) & ~placement.left, placement
-    assert placement.left.bit_length() <= placement.stop - placement.start <= state.limits.placement_tasks_max, (
+    assert placement.left.bit_length() <= placement.stop - placement.start <= state.bounds.placement_tasks_max, (
         placement
     )
     updated = state.jobs[placement.job_id].outdated_below  # an update may have lowered the number of attempts
     assert updated or policy.allows_retry(placement.failures), placement
-    assert len(set(placement.lost_on)) < state.limits.lost_executors_max, placement
+    assert len(set(placement.lost_on)) < state.bounds.lost_executors_max, placement
     assert placement.attempt > placement.failures + len(placement.lost_on), placement
     executor = state.executors[placement.executor]
     assert executor.alive, placement
@@ -178,23 +178,23 @@ def _check_schedule(state: State, schedule: Schedule) -> None:
     assert schedule.uid <= schedule.mod_revision <= state.revision, schedule
     assert list(schedule.runs) == sorted(set(schedule.runs)), schedule
     runs_max = (
-        state.limits.schedule_runs_max + state.limits.schedule_ended_runs
+        state.bounds.schedule_runs_max + state.bounds.schedule_ended_runs
     )  # including ended runs that were retried
     assert len(active_runs(state, schedule)) <= runs_max, schedule
 
 
 def _check_tables(state: State) -> None:
-    assert len(state.executors) - len(state.dead) <= state.limits.executors_max
-    assert len(state.dead) <= state.limits.executors_dead_max
-    assert len(state.deleted) <= state.limits.deleted_max
-    assert len(state.drains) <= state.limits.drains_max
+    assert len(state.executors) - len(state.dead) <= state.bounds.executors_max
+    assert len(state.dead) <= state.bounds.executors_dead_max
+    assert len(state.deleted) <= state.bounds.deleted_max
+    assert len(state.drains) <= state.bounds.drains_max
     assert all(name == drain.name and drain.mod_revision <= state.revision for name, drain in state.drains.items())
-    assert len(state.failures) <= state.limits.failures_max
+    assert len(state.failures) <= state.bounds.failures_max
     assert all(name == failures.name for name, failures in state.failures.items())
     schedules = Counter(schedule.spec.project for schedule in state.schedules.values())
-    assert max(schedules.values(), default=0) <= state.limits.schedules_max
+    assert max(schedules.values(), default=0) <= state.bounds.schedules_max
     assert all(packed.size_bytes == size_of(unpack(packed)) for packed in state.results.packed.values())
-    assert len(state.projects) <= state.limits.projects_max
+    assert len(state.projects) <= state.bounds.projects_max
     assert all(name == project.name for name, project in state.projects.items())
     assert len(state.groups) == sum(len(state.groups_of(job)) for job in state.jobs.values())
     assert len(state.results) <= sum(job.result_rows for job in state.jobs.values())
@@ -203,10 +203,10 @@ def _check_tables(state: State) -> None:
     assert all(key in state.groups and rows for key, rows in state.retries.items())
     newest = [record.events[-1].revision for record in state.events.values()]
     assert newest == sorted(newest), newest
-    assert all(len(record.events) <= state.limits.events_max for record in state.events.values())
+    assert all(len(record.events) <= state.bounds.events_max for record in state.events.values())
     assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
     assert all(uid == attempt_log.uid and uid in state.job_ids for uid, attempt_log in state.attempt_logs.items())
-    assert len(state.submissions) <= state.limits.clients_max
+    assert len(state.submissions) <= state.bounds.clients_max
     assert state.persisted <= state.revision
     for table in (state.jobs, state.executors, state.deleted):
         _check_order(table.values())

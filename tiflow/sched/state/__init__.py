@@ -3,7 +3,7 @@
 What is stored:
 
 - `commands` defines the entries of the Raft log, and `model` and `events` define the frozen records of the state.
-- `limits` holds the limits that handlers use. They are a part of the state, so that all masters use the same values.
+- `bounds` holds the bounds that handlers use. They are a part of the state, so that all masters use the same values.
 - `schema` declares the values and the plain tables. Add new state there.
 - `tables.Tables` adds the other tables, the indexes and the queries. Handlers receive this class, and only read it.
 - `result_table`, `step_table`, `checkpoint_table`, `archived_jobs` and `attempt_log` implement the tables and rows

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, TypeAlias, cast
 
 from msgspec import Raw, msgpack
 
-from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import (
     ADDRESS_CHARS_MAX,
     LABELS_MAX,
@@ -54,7 +54,7 @@ Quota: TypeAlias = Annotated[int, Between(0, QUOTA_MAX)]
 class SubmitJob(Record, frozen=True, tag=1):
     """Submit a job. Idempotent by `token`, which the client draws once per submission: the same token returns the
     same job, and another token is rejected while a job has the id. Rejected if `token_at_ms` (log time) is longer
-    ago than `ClusterLimits.submit_window_ms`."""
+    ago than `Bounds.submit_window_ms`."""
 
     spec: JobSpec
     token: Token
@@ -355,10 +355,10 @@ class SetFormat(Record, frozen=True, tag=20):
     origin: str = ""  #: see `State.origin`; ignored if the cluster has one
 
 
-class SetLimits(Record, frozen=True, tag=32):
-    """Replace the limits of the cluster. Idempotent."""
+class SetBounds(Record, frozen=True, tag=32):
+    """Replace the bounds of the cluster. Idempotent."""
 
-    limits: ClusterLimits
+    bounds: Bounds
 
 
 class MarkState(Record, frozen=True, tag=33):
@@ -676,7 +676,7 @@ AnyCommand: TypeAlias = (
     | UndrainExecutor
     | SetFormat
     | SetHold
-    | SetLimits
+    | SetBounds
     | MarkState
     | AddGroup
     | CloseGroups

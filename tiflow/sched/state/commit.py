@@ -124,7 +124,7 @@ class State(Tables):
             AFTER_WRITE[table](self, old, row)
 
     def _limit_submissions(self, _old: Submission | None, _new: Submission | None) -> None:
-        if len(self.submissions) > self.limits.clients_max:
+        if len(self.submissions) > self.bounds.clients_max:
             self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
 
     def _write_unarchived(self, draft: Draft, job: Job) -> None:
@@ -268,13 +268,13 @@ class State(Tables):
             self.names[executor.name] = executor.uid
             return
         self.dead[executor.uid] = None
-        if len(self.dead) > self.limits.executors_dead_max:
+        if len(self.dead) > self.bounds.executors_dead_max:
             oldest = next(iter(self.dead))
             del self.dead[oldest], self.executors[oldest]
 
     def _limit_failures(self, _old: Failures | None, _new: Failures | None) -> None:
         for oldest in list(islice(self.failures.values(), 2)):  # deletes up to two old rows for each new row
-            if len(self.failures) > self.limits.failures_max or self.are_forgotten(oldest):
+            if len(self.failures) > self.bounds.failures_max or self.are_forgotten(oldest):
                 del self.failures[oldest.name]
 
     def _index_schedule(self, old: Schedule | None, schedule: Schedule | None) -> None:
@@ -295,13 +295,13 @@ class State(Tables):
 
     def _log_attempts(self, events: list[AttemptEvent]) -> None:
         """Append events to the attempt logs of their jobs, and drop the oldest logs if all are too large."""
-        limits = self.limits
+        bounds = self.bounds
         by_job: dict[int, list[TaskStep]] = {}
         for event in events:
             kind, group, attempt, executor_uid, reason, again = event.details
             executor = self.executors.get(executor_uid)
             name = executor.name if executor else ""
-            reason = reason[: limits.reason_chars_max]
+            reason = reason[: bounds.reason_chars_max]
             step = TaskStep(
                 self.revision, self.wall_ms, kind, group, event.start, event.stop, attempt, name, reason, again
             )
@@ -309,9 +309,9 @@ class State(Tables):
         for uid, steps in by_job.items():
             log = self.attempt_logs.get(uid) or AttemptLog(uid)
             ended = self.jobs[self.job_ids[uid]].ended_at_ms > 0
-            self._write_attempt_log(add_steps(log, steps, limits.attempt_log_chars_max, ended=ended))
+            self._write_attempt_log(add_steps(log, steps, bounds.attempt_log_chars_max, ended=ended))
         trimmed = 0
-        while self.attempt_log_chars > limits.attempt_logs_chars_max and trimmed < TRIM_MAX:
+        while self.attempt_log_chars > bounds.attempt_logs_chars_max and trimmed < TRIM_MAX:
             oldest = next(iter(self.attempt_logs.values()))
             self._write_attempt_log(without_steps(oldest))
             trimmed += 1
@@ -507,7 +507,7 @@ class State(Tables):
 
     def _note_deletion(self, job_id: str, uid: int) -> None:
         self.deleted[uid] = Deleted(job_id, uid, self.revision)
-        if len(self.deleted) > self.limits.deleted_max:
+        if len(self.deleted) > self.bounds.deleted_max:
             del self.deleted[next(iter(self.deleted))]
 
     def _write_persisted(self, draft: Draft) -> None:
@@ -515,7 +515,7 @@ class State(Tables):
             self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
         self.persisted = max(self.persisted, draft.persisted)
         for job in draft.pruned:
-            self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.limits.archived_ids_max)
+            self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.bounds.archived_ids_max)
             self._remove_job(job)
             self.pruned_total += 1
         _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)

@@ -106,7 +106,7 @@ def memory_quota(state: Tables, name: str) -> int:
     The quotas of all projects may add up to more than the masters have. So they apply only within seven eighths of
     `memory_bytes_max`, which no single project fills with its default quota. The last eighth is divided evenly, so
     that each project can work whatever the others use, even a project that is created afterwards."""
-    eighth = state.limits.memory_bytes_max // 8
+    eighth = state.bounds.memory_bytes_max // 8
     others_bytes = state.memory_bytes - state.usage_of(name).memory_bytes
     projects = len(state.projects) + (DEFAULT_PROJECT not in state.projects)
     return min(_own_memory_quota(state, name), max(7 * eighth - others_bytes, eighth // projects))
@@ -116,13 +116,13 @@ def _own_memory_quota(state: Tables, name: str) -> int:
     if given := state.project(name).memory_bytes_max:
         return given
     if name == DEFAULT_PROJECT:
-        return state.limits.memory_bytes_max // 8 * 5
-    return state.limits.project_memory_bytes
+        return state.bounds.memory_bytes_max // 8 * 5
+    return state.bounds.project_memory_bytes
 
 
 def data_quota(state: Tables, name: str) -> int:
     """Return the quota of a project for blobs and the files of checkpoints."""
-    return state.project(name).data_bytes_max or state.limits.project_data_bytes
+    return state.project(name).data_bytes_max or state.bounds.project_data_bytes
 
 
 def memory_exhausted(state: Tables, name: str) -> str:
@@ -135,14 +135,14 @@ _ANYTHING = Need(memory_bytes=1)
 
 def why_stopped(state: Tables, name: str) -> str:
     """Return why no task of a project is placed until it has room again; "": its tasks are placed."""
-    return too_many_stalled(state, name, state.limits.stalled_ceiling) or memory_exhausted(state, name)
+    return too_many_stalled(state, name, state.bounds.stalled_ceiling) or memory_exhausted(state, name)
 
 
 def why_held_back(state: Tables, job: Job) -> str:
     """Return why the tasks of a job are not placed while many tasks of its project wait for room; "": they are.
 
     A workflow with large values goes on, and so do its children, because its end makes room for the others."""
-    reason = too_many_stalled(state, job.spec.project, state.limits.stalled_max)
+    reason = too_many_stalled(state, job.spec.project, state.bounds.stalled_max)
     owner: Job | None = job
     while reason and owner is not None:
         if state.steps.of(owner.uid).blobs:

@@ -23,12 +23,12 @@ UNLIMITED_UNLESS_GIVEN = ("cpu", "memory")
 
 def room_max(state: Tables, executor: Executor) -> int:
     """Return how many tasks can be placed on an executor: its slots and the largest backlog."""
-    return executor.slots * (1 + state.limits.backlog_per_slot_max)
+    return executor.slots * (1 + state.bounds.backlog_per_slot_max)
 
 
 def blocked_max(state: Tables, executor: Executor) -> int:
     """Return how many tasks on an executor can wait for other jobs at the same time."""
-    return executor.slots + state.limits.blocked_max
+    return executor.slots + state.bounds.blocked_max
 
 
 def capacity_of(executor: Executor | ExecutorGroup, resource: str) -> int:

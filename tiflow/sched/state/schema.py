@@ -17,7 +17,7 @@ from typing import Any, Generic, Never, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import (
     NO_ACCESS,
     Access,
@@ -71,7 +71,7 @@ class Values:
     """The values that handlers assign. A draft starts with a copy of them, and `State.commit` copies them back."""
 
     format: int = 1  #: the format that all masters support
-    limits: ClusterLimits = ClusterLimits()
+    bounds: Bounds = Bounds()
     next_placement: int = 1  #: id of the next placement
     origin: str = ""  #: id of the cluster at its creation. Every restore keeps it, because all keys derive from it
     hold: Hold | None = None  #: the current hold; None: there is none

@@ -161,7 +161,7 @@ class Tables(StateSchema):
 
     def are_forgotten(self, failures: Failures) -> bool:
         """Whether the failures are too old to count."""
-        return self.now_ms >= max(failures.at_ms, failures.excluded_until_ms) + self.limits.failures_kept_ms
+        return self.now_ms >= max(failures.at_ms, failures.excluded_until_ms) + self.bounds.failures_kept_ms
 
     def job_revision(self, job: Job) -> int:
         """Return the revision of the last change to the job or one of its groups."""

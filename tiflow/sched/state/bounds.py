@@ -1,15 +1,15 @@
-"""The limits that `apply` uses. They are part of the replicated state, so that masters of releases with different
-limits still apply the log with the same result.
+"""The bounds that `apply` puts on the size of the state. They are part of the replicated state, so that masters of
+releases with different bounds still apply the log with the same result.
 
 The defaults apply at the start of a log, so they must not change once they are released. A later release changes a
-limit in `admission.LIMITS`, and its leader logs the new value (`SetLimits`).
+bound in `admission.BOUNDS`, and its leader logs the new value (`SetBounds`).
 """
 
 from tiflow.spec.record import Record
 
 
-class ClusterLimits(Record, frozen=True):
-    """The limits of a cluster. Lowering one does not affect existing records."""
+class Bounds(Record, frozen=True):
+    """The bounds of a cluster. Lowering one does not affect existing records."""
 
     # The leader takes these three from its settings; see `quota`
     memory_bytes_max: int = 4 << 30  #: of all projects together
@@ -62,12 +62,12 @@ class ClusterLimits(Record, frozen=True):
     #: failed tasks of a job that can be retried; the result row of each of them is deleted
     retried_failures_max: int = 200_000
 
-    #: limits of the checkpoints that the masters store for one job
+    #: bounds of the checkpoints that the masters store for one job
     job_checkpoints_max: int = 10_000
     job_checkpoint_bytes_max: int = 4 << 30
     job_fences_max: int = 2_000
 
-    #: limits of a workflow
+    #: bounds of a workflow
     job_steps_max: int = 50_000
     job_step_bytes_max: int = 64 << 20
     job_signals_max: int = 20_000
