@@ -1,0 +1,183 @@
+"""Describes the parameters of a function for the masters, and converts JSON arguments by their type hints."""
+
+import dataclasses
+import inspect
+import json
+import sys
+import types
+import typing
+from collections import abc
+from collections.abc import Callable
+from enum import Enum
+from functools import lru_cache, partial
+from pathlib import PurePath
+from typing import Any, get_args, get_origin
+
+import msgspec
+
+from tiflow.python.runner import layers
+from tiflow.spec.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
+from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField
+
+_SCALAR_KINDS: dict[Any, str] = {wanted: kind for kind, (wanted, _) in SCALARS.items()} | {PurePath: "path"}
+_ARRAY_KINDS: dict[Any, str] = {
+    **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), "list"),
+    **dict.fromkeys((set, abc.Set, abc.MutableSet), "set"),
+    frozenset: "frozenset",
+}
+_MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+_QUALIFIERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final)
+_ANYTHING = (Parameter("args", VAR_POSITIONAL), Parameter("kwargs", VAR_KEYWORD))
+
+
+def parameters_of(function: Callable[..., Any]) -> tuple[Parameter, ...]:
+    """Describe the parameters of a function, a task or a workflow."""
+    return _describe(function)[0]
+
+
+def from_json(function: Callable[..., Any], text: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Convert the JSON ``[args, kwargs]`` to the arguments of a function. Raises InvalidArgument."""
+    parameters, constructors = _describe(function)
+    return convert_arguments(parameters, *parse_arguments(text), constructors)
+
+
+@lru_cache(1_024)
+def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], dict[str, Callable[[Any], Any]]]:
+    """Return the parameters of a function, and the constructors of the classes in their hints."""
+    try:
+        signature = inspect.signature(function)
+    except ValueError:  # some built-in functions have none
+        return _ANYTHING, {}
+    namespace = getattr(list(layers(function))[-1], "__globals__", {})
+    parameters = []
+    constructors: dict[str, Callable[[Any], Any]] = {}
+    for one in signature.parameters.values():
+        hints = _Hints(constructors)
+        is_required = one.default is one.empty and one.kind not in (VAR_POSITIONAL, VAR_KEYWORD)
+        hint = hints.of(one.annotation, namespace)
+        if one.default is None and hint.kind != "any":  # `day: date = None` is common
+            hint = Hint("union", parts=(hint, Hint("none")))
+        parameters.append(Parameter(one.name, int(one.kind), is_required, hint, hints.records))
+    return tuple(parameters), constructors
+
+
+class _Hints:
+    """Converts the annotation of one parameter, and collects the classes in it."""
+
+    def __init__(self, constructors: dict[str, Callable[[Any], Any]]) -> None:
+        self.records: dict[str, tuple[RecordField, ...]] = {}
+        self._constructors = constructors
+        self._expanding: list[Any] = []  #: the aliases and strings that are being resolved
+
+    def of(self, annotation: Any, namespace: dict[str, Any]) -> Hint:
+        """`namespace` has the names that annotations in quotes refer to."""
+        if isinstance(annotation, typing.ForwardRef):
+            annotation = annotation.__forward_arg__
+        if isinstance(annotation, str) or type(annotation).__name__ == "TypeAliasType":
+            return self._resolve(annotation, namespace)
+        if annotation is None:
+            return Hint("none")
+        if annotation in (Any, object, inspect.Parameter.empty) or isinstance(annotation, typing.TypeVar):
+            return Hint()
+        if isinstance(annotation, typing.NewType):
+            return self.of(annotation.__supertype__, namespace)
+        origin, args = get_origin(annotation) or annotation, get_args(annotation)
+        if origin in _QUALIFIERS and args:
+            return self.of(args[0], namespace)
+        if origin is typing.Literal:
+            return self._literal(args)
+        parts = tuple(self.of(one, namespace) for one in args if one is not ...)
+        if origin in (typing.Union, types.UnionType):
+            return Hint("union", parts=parts)
+        if not isinstance(origin, type):
+            return Hint("unsupported", str(annotation)[:200])
+        if origin is tuple:
+            if args and args[-1] is not ...:
+                return Hint("tuple", parts=parts)
+            return Hint("variadic", parts=parts or (Hint(),))
+        if origin in _ARRAY_KINDS:
+            return Hint(_ARRAY_KINDS[origin], parts=parts or (Hint(),))
+        if origin in _MAPPINGS:
+            return Hint("dict", parts=parts or (Hint(), Hint()))
+        if args:  # the fields of a generic class would lose their types
+            return Hint("unsupported", str(annotation)[:200])
+        return self._class(origin)
+
+    def _resolve(self, annotation: Any, namespace: dict[str, Any]) -> Hint:
+        if annotation in self._expanding:  # a recursive alias, as for JSON itself
+            return Hint()
+        try:
+            if isinstance(annotation, str):
+                resolved = eval(annotation, namespace)  # as `typing.get_type_hints` does
+            else:
+                resolved = annotation.__value__
+        except Exception:  # noqa: BLE001  for example a name that is only imported under TYPE_CHECKING
+            return Hint("unsupported", f"{str(annotation)[:200]} (which is not defined at run time)")
+        self._expanding.append(annotation)
+        hint = self.of(resolved, namespace)
+        self._expanding.pop()
+        return hint
+
+    def _literal(self, values: tuple[Any, ...]) -> Hint:
+        if any(isinstance(one, bytes | Enum) for one in values):
+            return Hint("unsupported", f"Literal{list(values)}"[:200])
+        return Hint("choice", choices=tuple(map(json.dumps, values)))
+
+    def _class(self, kind: type) -> Hint:
+        if kind in _SCALAR_KINDS:
+            return Hint(_SCALAR_KINDS[kind])
+        name = f"{kind.__module__}:{kind.__qualname__}"
+        if issubclass(kind, Enum):
+            members = {json.dumps(one.value, default=str): one for one in kind}
+            self._constructors[name] = members.__getitem__
+            return Hint("choice", name, choices=tuple(members))
+        if hasattr(kind, "model_validate_json"):
+            self._constructors[name] = partial(_pydantic_model, kind)
+            return Hint("model", name)
+        if name in self.records:
+            return Hint("record", name)
+        fields = _fields_of(kind)
+        if fields is None:
+            return Hint("unsupported", name)
+        self.records[name] = ()  # a field may refer to its own class
+        self._constructors[name] = lambda values: kind(**values)
+        outer, self._expanding = self._expanding, []
+        self.records[name] = tuple(
+            RecordField(field, self.of(annotation, _namespace_of(kind, field)), is_required)
+            for field, annotation, is_required in fields
+        )
+        self._expanding = outer
+        return Hint("record", name)
+
+
+def _fields_of(kind: Any) -> list[tuple[str, Any, bool]] | None:
+    """Return the name, the annotation and whether it is required for each field of a class; None if it has none."""
+    if hasattr(kind, "__required_keys__"):  # a TypedDict
+        return [(name, hint, _is_required_key(kind, name)) for name, hint in kind.__annotations__.items()]
+    is_record = dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct)
+    if not (is_record or hasattr(kind, "__attrs_attrs__") or hasattr(kind, "_fields")):
+        return None
+    parameters = inspect.signature(kind).parameters.values()
+    return [(one.name, one.annotation, one.default is one.empty) for one in parameters]
+
+
+def _is_required_key(kind: Any, name: str) -> bool:
+    """`__required_keys__` overlooks a `NotRequired` in quotes."""
+    text = getattr(kind.__annotations__[name], "__forward_arg__", "")
+    return name in kind.__required_keys__ and "NotRequired[" not in text
+
+
+def _namespace_of(kind: type, field: str) -> dict[str, Any]:
+    """Return the globals of the module that has defined a field, which may be inherited."""
+    owner = next((base for base in kind.__mro__ if field in inspect.get_annotations(base)), kind)
+    return getattr(sys.modules.get(owner.__module__), "__dict__", {})
+
+
+def _pydantic_model(kind: Any, value: Any) -> Any:
+    """Pydantic ignores unknown fields by default, which would silently drop them."""
+    if "extra" not in inspect.signature(kind.model_validate_json).parameters:
+        raise TypeError("JSON arguments need pydantic 2.12 or newer, which can report unknown fields")
+    extra = kind.model_config.get("extra")
+    if extra != "allow":
+        extra = "forbid"
+    return kind.model_validate_json(json_text(value), extra=extra)

@@ -1,0 +1,282 @@
+"""Converts JSON arguments to the types that the parameters of a function name.
+
+The leader and the worker run the same conversion. The leader has no classes of the user, so it only finds out whether
+the arguments fit, and refuses the call otherwise. The worker also has the constructors. No value is ever dropped or
+rounded: a field that the class lacks is an error.
+"""
+
+import json
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, TypeAlias
+from uuid import UUID
+
+import msgspec
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments, suggest
+
+#: By `Hint.name`. A constructor takes the JSON text of a choice, the fields of a record, or the value of a model.
+Constructors: TypeAlias = Mapping[str, Callable[[Any], Any]]
+
+#: the types without parts, and how JSON has to write them
+SCALARS: dict[str, tuple[type, str]] = {
+    "none": (type(None), "null"),
+    "bool": (bool, "true or false"),
+    "int": (int, "an integer"),
+    "float": (float, "a number"),
+    "str": (str, "a string"),
+    "bytes": (bytes, "a string in base64"),
+    "date": (date, 'a date such as "2026-03-01"'),
+    "datetime": (datetime, 'a time such as "2026-03-01T12:00:00Z"'),
+    "time": (time, 'a time of day such as "12:00:00"'),
+    "timedelta": (timedelta, 'seconds, or a duration such as "PT90S"'),
+    "decimal": (Decimal, 'a number, or a string such as "19.99"'),
+    "uuid": (UUID, "a UUID"),
+    "path": (Path, "a path"),
+}
+_CONTAINERS: dict[str, Callable[[Any], Any]] = {"list": list, "set": set, "frozenset": frozenset, "variadic": tuple}
+_NAMED_FLOATS = ("NaN", "Infinity", "-Infinity")  #: as results have them
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse JSON. Numbers with a fraction become Decimals, which keep all digits. Raises InvalidArgument."""
+    try:
+        return json.loads(text, parse_float=Decimal, parse_constant=_refuse_constant, object_pairs_hook=_object)
+    except InvalidArgument:
+        raise
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        raise InvalidArgument(f"is not valid JSON: {error}") from None
+
+
+def _refuse_constant(name: str) -> None:
+    raise InvalidArgument(f'has {name}, which is not JSON; write "{name}"')
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in found:
+            raise InvalidArgument(f"has the key {key[:100]} twice; remove one of them")
+        found[key] = value
+    return found
+
+
+def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Parse ``[args, kwargs]``. Raises InvalidArgument."""
+    try:
+        both = parse_json(text)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"the text of the arguments {error}") from None
+    match both:
+        case [list() as args, dict() as kwargs]:
+            return args, kwargs
+    raise InvalidArgument("args must be an array, and kwargs must be an object")
+
+
+def convert_arguments(
+    parameters: Sequence[Parameter],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    constructors: Constructors | None = None,
+) -> tuple[list[Any], dict[str, Any]]:
+    """Convert parsed arguments. Without `constructors`, records stay dicts, and enums stay their values.
+
+    Raises:
+        InvalidArgument: The arguments do not fit. The message names the argument and the field.
+    """
+    matched = match_arguments(parameters, len(args), kwargs)
+    converted = []
+    for parameter, (key, value) in zip(matched, (*enumerate(args), *kwargs.items()), strict=True):
+        path = parameter.name
+        if parameter.kind == VAR_KEYWORD:
+            path = str(key)[:100]
+        elif parameter.kind == VAR_POSITIONAL:
+            path = f"args[{key}]"
+        try:
+            converted.append(_Converter(parameter, constructors).convert(value, parameter.hint, path))
+        except RecursionError:
+            raise InvalidArgument(f"{path}: is nested too deeply") from None
+    return converted[: len(args)], dict(zip(kwargs, converted[len(args) :], strict=True))
+
+
+class _Converter:
+    """Converts one argument. `path` names the part of the argument for errors."""
+
+    def __init__(self, parameter: Parameter, constructors: Constructors | None) -> None:
+        self._records = parameter.records
+        self._constructors = constructors
+        #: What each part of the argument has become as a union. Nested unions would otherwise take exponential time.
+        self._unions: dict[tuple[int, int, str], Any] = {}
+
+    def convert(self, value: Any, hint: Hint, path: str) -> Any:
+        if hint.kind == "any":
+            return _untyped(value, path)
+        if hint.kind in SCALARS:
+            return _scalar(value, hint.kind, path)
+        if hint.kind in _CONTAINERS or hint.kind == "tuple":
+            return self._array(value, hint, path)
+        if hint.kind == "dict":
+            return self._dict(value, hint, path)
+        if hint.kind == "union":
+            return self._union(value, hint, path)
+        if hint.kind == "choice":
+            return self._choice(value, hint, path)
+        if hint.kind == "record":
+            return self._record(value, hint, path)
+        if hint.kind == "model":
+            return self._construct(hint, value, path)
+        raise InvalidArgument(
+            f"{path}: its type {hint.name} cannot be created from JSON; change the type hint, or call it from Python"
+        )
+
+    def _array(self, value: Any, hint: Hint, path: str) -> Any:
+        if not isinstance(value, list):
+            raise _misfit(path, value, "an array")
+        if hint.kind == "tuple":
+            if len(value) != len(hint.parts):
+                raise _misfit(path, value, f"an array of {len(hint.parts)} elements")
+            return tuple(self.convert(value[at], part, f"{path}[{at}]") for at, part in enumerate(hint.parts))
+        elements = [self.convert(one, hint.parts[0], f"{path}[{at}]") for at, one in enumerate(value)]
+        if self._constructors is None:
+            return elements  # records are still dicts, which no set can have
+        try:
+            return _CONTAINERS[hint.kind](elements)
+        except TypeError as error:
+            raise InvalidArgument(f"{path}: cannot be a set: {error}") from None
+
+    def _dict(self, value: Any, hint: Hint, path: str) -> dict[Any, Any]:
+        if not isinstance(value, dict):
+            raise _misfit(path, value, "an object")
+        converted = {}
+        for text, one in value.items():
+            key = self._key(text, hint.parts[0], f"a key of {path}")
+            if key in converted:
+                raise InvalidArgument(f"{path}: has two keys that mean {text[:100]}; remove one of them")
+            converted[key] = self.convert(one, hint.parts[1], f"{path}.{text[:100]}")
+        return converted
+
+    def _key(self, text: str, hint: Hint, path: str) -> Any:
+        """The keys of JSON are strings, also if they stand for numbers."""
+        try:
+            return self.convert(text, hint, path)
+        except InvalidArgument as error:
+            try:
+                key = parse_json(text)
+            except InvalidArgument:
+                raise error from None
+            if isinstance(key, list | dict):
+                raise error from None
+            return self.convert(key, hint, path)
+
+    def _union(self, value: Any, hint: Hint, path: str) -> Any:
+        key = id(value), id(hint), path
+        if key not in self._unions:
+            self._unions[key] = self._first_fit(value, hint, path)
+        outcome = self._unions[key]
+        if isinstance(outcome, InvalidArgument):
+            raise outcome
+        return outcome
+
+    def _first_fit(self, value: Any, hint: Hint, path: str) -> Any:
+        """Return the value as the first type of a union that accepts it, or else an error."""
+        if value is None and Hint("none") in hint.parts:
+            return None
+        reasons = []
+        for part in hint.parts:
+            try:
+                return self.convert(value, part, path)
+            except InvalidArgument as error:
+                if part.kind != "none":
+                    reasons.append(str(error))
+        return InvalidArgument("; or ".join(reasons)[:600])
+
+    def _choice(self, value: Any, hint: Hint, path: str) -> Any:
+        value = _untyped(value, path)
+        text = json.dumps(value)
+        if text not in hint.choices:
+            raise _misfit(path, value, f"one of {', '.join(hint.choices[:20])}")
+        if hint.name and self._constructors is not None:
+            return self._construct(hint, text, path)
+        return value
+
+    def _record(self, value: Any, hint: Hint, path: str) -> Any:
+        if not isinstance(value, dict):
+            raise _misfit(path, value, f"an object with the fields of {_class_name(hint)}")
+        fields = {field.name: field for field in self._records[hint.name]}
+        for name in value:
+            if name not in fields:
+                remedy = suggest(name, list(fields), "fields")
+                raise InvalidArgument(f"{path}.{name[:100]}: is not a field of {_class_name(hint)}; {remedy}")
+        for field in fields.values():
+            if field.is_required and field.name not in value:
+                raise InvalidArgument(f"{path}.{field.name}: is missing, and {_class_name(hint)} needs it")
+        converted = {name: self.convert(one, fields[name].hint, f"{path}.{name}") for name, one in value.items()}
+        return self._construct(hint, converted, path)
+
+    def _construct(self, hint: Hint, value: Any, path: str) -> Any:
+        if self._constructors is None:
+            return value
+        try:
+            return self._constructors[hint.name](value)
+        except Exception as error:  # noqa: BLE001  whatever the validation of the user's class raises
+            raise InvalidArgument(f"{path}: is not a valid {_class_name(hint)}: {error}") from None
+
+
+def _class_name(hint: Hint) -> str:
+    return hint.name.rpartition(":")[2]
+
+
+def _untyped(value: Any, path: str) -> Any:
+    """Return a value as `json.loads` would."""
+    if isinstance(value, Decimal):
+        return _scalar(value, "float", path)
+    if isinstance(value, list):
+        return [_untyped(one, path) for one in value]
+    if isinstance(value, dict):
+        return {key: _untyped(one, path) for key, one in value.items()}
+    return value
+
+
+def _scalar(value: Any, kind: str, path: str) -> Any:
+    wanted, description = SCALARS[kind]
+    try:
+        return _as_type(value, wanted)
+    except (ValueError, ArithmeticError):
+        raise _misfit(path, value, description) from None
+
+
+def _as_type(value: Any, wanted: type) -> Any:
+    """Raises ValueError or ArithmeticError."""
+    is_number = type(value) in (int, Decimal)
+    if wanted is float and is_number:
+        if math.isinf(float(value)):
+            raise OverflowError
+        return float(value)
+    if wanted is float and value in _NAMED_FLOATS:
+        return float(value)
+    if wanted is int and type(value) is Decimal and abs(value) <= 1 << 53 and value == int(value):
+        return int(value)  # some languages have only floats
+    if wanted is timedelta and is_number:
+        return timedelta(seconds=float(value))
+    if wanted is Path and isinstance(value, str):
+        return Path(value)
+    return msgspec.convert(value, wanted)
+
+
+def _misfit(path: str, value: Any, wanted: str) -> InvalidArgument:
+    return InvalidArgument(f"{path} = {json_text(value)[:80]}: must be {wanted}")
+
+
+def json_text(value: Any) -> str:
+    """The reverse of `parse_json`."""
+    if isinstance(value, Decimal):
+        return str(value)
+    if isinstance(value, list):
+        return f"[{', '.join(map(json_text, value))}]"
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{json.dumps(key)}: {json_text(one)}" for key, one in value.items()) + "}"
+    return json.dumps(value)

@@ -1,0 +1,114 @@
+"""The parameters of deployed functions, with which masters check the arguments of a call without having its code.
+
+`tiflow.python.signatures` describes a function with these records, and `json_arguments` interprets the hints.
+"""
+
+import difflib
+from collections.abc import Collection, Sequence
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.record import Record
+
+#: The kinds of parameters, with the values of `inspect.Parameter.kind`.
+POSITIONAL_ONLY, POSITIONAL_OR_KEYWORD, VAR_POSITIONAL, KEYWORD_ONLY, VAR_KEYWORD = range(5)
+
+
+class Hint(Record, frozen=True):
+    """A type hint, reduced to what the conversion of JSON needs.
+
+    `kind` is "any", a key of `json_arguments.SCALARS`, or one of these:
+
+        list, set, frozenset, variadic   an array of `parts[0]`; a variadic one becomes a tuple
+        tuple                            an array with one element for each of `parts`
+        dict                             an object with keys of `parts[0]` and values of `parts[1]`
+        union                            the first of `parts` that fits
+        choice                           one of `choices`: a `Literal`, or the enum `name`
+        record                           an object with the fields `Parameter.records[name]`
+        model                            whatever the class `name` accepts, which only a worker can check
+        unsupported                      nothing, because the type `name` cannot be created from JSON
+    """
+
+    kind: str = "any"
+    name: str = ""  #: the class, as module:QualName
+    parts: "tuple[Hint, ...]" = ()
+    choices: tuple[str, ...] = ()  #: as JSON
+
+
+class RecordField(Record, frozen=True):
+    """A field of a dataclass or of a similar class."""
+
+    name: str
+    hint: Hint = Hint()
+    is_required: bool = False
+
+
+class Parameter(Record, frozen=True):
+    """A parameter of a function."""
+
+    name: str
+    kind: int = POSITIONAL_OR_KEYWORD
+    is_required: bool = False
+    hint: Hint = Hint()  #: of each value, if the parameter collects several
+    records: dict[str, tuple[RecordField, ...]] = {}  #: the fields of the classes that `hint` refers to
+
+
+def match_arguments(parameters: Sequence[Parameter], positional: int, keywords: Collection[str]) -> list[Parameter]:
+    """Return the parameter that receives each argument of a call: first the positional ones, then the keywords.
+
+    Raises:
+        InvalidArgument: Python would refuse the call.
+    """
+    by_kind = {one.kind: one for one in parameters}
+    in_order = [one for one in parameters if one.kind <= POSITIONAL_OR_KEYWORD]
+    matched = in_order[:positional]
+    given = {one.name for one in matched}
+    if positional > len(in_order):
+        if VAR_POSITIONAL not in by_kind:
+            raise InvalidArgument(f"takes at most {len(in_order)} positional arguments, got {positional}")
+        matched += [by_kind[VAR_POSITIONAL]] * (positional - len(in_order))
+    by_name = {one.name: one for one in parameters if one.kind in (POSITIONAL_OR_KEYWORD, KEYWORD_ONLY)}
+    for keyword in keywords:
+        if keyword in by_name and keyword in given:
+            raise InvalidArgument(f"got the argument {keyword} twice, by position and by name")
+        if keyword in by_name:
+            given.add(keyword)
+            matched.append(by_name[keyword])
+        elif VAR_KEYWORD in by_kind:
+            matched.append(by_kind[VAR_KEYWORD])
+        else:
+            raise InvalidArgument(f"has no parameter {keyword[:100]}")
+    missing = [one.name for one in parameters if one.is_required and one.name not in given]
+    if missing:
+        raise InvalidArgument(f"needs an argument for {', '.join(missing)}")
+    return matched
+
+
+def signature_text(parameters: Sequence[Parameter]) -> str:
+    """Return the parameters as in a definition, for example ``(customer, order, *, copy=...)``."""
+    parts = []
+    previous = None
+    for parameter in parameters:
+        if previous == POSITIONAL_ONLY and parameter.kind != POSITIONAL_ONLY:
+            parts.append("/")
+        if parameter.kind == KEYWORD_ONLY and previous not in (VAR_POSITIONAL, KEYWORD_ONLY):
+            parts.append("*")
+        if parameter.kind == VAR_POSITIONAL:
+            parts.append(f"*{parameter.name}")
+        elif parameter.kind == VAR_KEYWORD:
+            parts.append(f"**{parameter.name}")
+        elif parameter.is_required:
+            parts.append(parameter.name)
+        else:
+            parts.append(f"{parameter.name}=...")
+        previous = parameter.kind
+    if previous == POSITIONAL_ONLY:
+        parts.append("/")
+    return f"({', '.join(parts)})"
+
+
+def suggest(name: str, known: Sequence[str], noun: str) -> str:
+    """Return the end of an error about an unknown name: the similar names, or else the first known ones."""
+    near = difflib.get_close_matches(name[:200], known, n=2)
+    if near:
+        return f"did you mean {' or '.join(near)}?"
+    return f"its {noun} are: {', '.join(known[:20]) or 'none'}"
