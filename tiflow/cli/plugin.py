@@ -26,8 +26,7 @@ from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import Framework
-from tiflow.views.job_status import Progress
-from tiflow.views.records import JobInfo
+from tiflow.views.records import JobInfo, Progress
 
 __all__ = [
     "JOB",

@@ -11,6 +11,7 @@ from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.linux.capacity import OomKills
 from tiflow.exec.reports.journal import Journal
+from tiflow.exec.reports.progress import ProgressReader
 from tiflow.exec.worker.main import Settings
 from tiflow.rpc.to_peers import Channels, Masters
 from tiflow.security.tls import Credentials
@@ -50,6 +51,7 @@ class ExecutorContext:
     memory_bytes: int = AMOUNT_MAX  #: the resource `memory` of this executor
     cluster: JoinedCluster = field(default_factory=JoinedCluster)
     recent_output: RecentOutput = field(default_factory=RecentOutput)
+    progress: ProgressReader = field(default_factory=ProgressReader)
     oom_kills: OomKills = field(default_factory=OomKills)
 
     @property

@@ -19,6 +19,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.spec import names
+from tiflow.views.records import Progress
 
 ID_CHARS_MAX = 128  #: of a job id, and of a project
 #: whether the current request is answered from this master's own copy, with or without a leader
@@ -115,6 +116,15 @@ class Context:
         tasks wait."""
         if task is not None and job_uid in self.state.job_ids:
             self.leader.record_wait(task, job_uid)
+
+    def progress_of(self, uid: int) -> Progress | None:
+        """Return `JobInfo.progress`; None on a follower."""
+        job = self.state.job_of(uid)
+        if self._leader is None or job is None:
+            return None
+        if job.spec.framework:
+            return self._leader.members.progress(uid)
+        return self._leader.progress.of_job(job)
 
     def member_samples(self) -> Iterable[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running members; nothing on a follower."""

@@ -7,6 +7,7 @@ from contextvars import Context, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
+from tiflow.python import progress
 from tiflow.python.exiting import exit_process
 from tiflow.spec.model import Attachment, GroupSpec, Packages
 
@@ -69,6 +70,27 @@ class CurrentAttempt(NamedTuple):
     #: cluster
     fence: int = 0
     step: int = 0  #: the number of the call among the steps of its workflow; 0 if the call is not a step
+    task_index: int = 0  #: the index of the task in its group, for example of its item in a map
+
+    def report(self, done: float, total: float | None = None, message: str = "") -> None:
+        """Tell the cluster how far this attempt is. `Job.info`, the command line and the dashboard show the newest
+        report within a second, until the attempt ends.
+
+        A report takes a few microseconds and never waits for the network, so it can be made in a tight loop and in
+        any thread. Outside the cluster, it only checks its arguments.
+
+        Args:
+            done: The amount of work that is done, in any unit, from 0 to 1e18.
+            total: The whole amount in the same unit, or None if it is unknown.
+            message: What the attempt is doing. Only the first 200 bytes are shown.
+
+        Raises:
+            TypeError: An amount is not a number, or the message is not a string.
+            ValueError: An amount is negative, too large or NaN.
+        """
+        done, total = progress.check(done, total, message)
+        if self.job_id:
+            progress.writer.write((self.fence, self.task_index), done, total, message, at_end_of_task)
 
 
 current: CurrentAttempt | None = None  #: while a workflow or a step runs; other tasks have environment variables

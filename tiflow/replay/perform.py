@@ -40,7 +40,8 @@ def perform(
 
     key = derive_key(attempt.job_key, path)
     outer = running.current
-    running.current = CurrentAttempt(os.environ.get("TIFLOW_JOB_ID", ""), attempt_number, key, attempt.fence, number)
+    job_id, index = os.environ.get("TIFLOW_JOB_ID", ""), int(os.environ.get("TIFLOW_INDEX", "0"))
+    running.current = CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index)
     try:
         args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
         with running.at_end_of_task:  # before the outcome is recorded

@@ -24,9 +24,12 @@ def current() -> CurrentAttempt:
         return running.current
     env = os.environ
     if "TIFLOW_JOB_KEY" in env:
-        task = env.get("TIFLOW_ITEM_KEY") or int(env["TIFLOW_INDEX"])
+        index = int(env["TIFLOW_INDEX"])
+        task = env.get("TIFLOW_ITEM_KEY") or index
         key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
-        return CurrentAttempt(env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]))
+        return CurrentAttempt(
+            env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index
+        )
     new = CurrentAttempt("", 1, os.urandom(16).hex())
     call = _local_call.get()
     if call is None:

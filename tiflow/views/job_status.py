@@ -5,35 +5,13 @@ A job type can report anything, so a value of another shape is ignored. The dash
 """
 
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Any
 
-from msgspec import Meta, Struct, ValidationError, convert
+from msgspec import Struct, ValidationError, convert
 
-from tiflow.base.terminal import span
-from tiflow.views.records import JobInfo
+from tiflow.views.records import JobInfo, Progress
 
 WAITING_MAX = 20  #: further texts are ignored
-_Amount = Annotated[float, Meta(ge=0, le=1e18)]  # which excludes NaN
-
-
-class Progress(Struct, frozen=True):
-    """How far a finite piece of work is."""
-
-    done: _Amount
-    total: _Amount  #: may be an estimate
-    unit: str = ""
-    label: str = ""
-    left_s: _Amount | None = None
-
-    @property
-    def estimate(self) -> str:
-        return "" if self.left_s is None else f"about {span(max(1, round(self.left_s)))} left"
-
-    def __str__(self) -> str:
-        """For example `copying 250 of 1,000 rows (25%), about 12s left`."""
-        share = f"({int(100 * self.done / max(self.total, self.done))}%)" if self.total else ""
-        words = (self.label, f"{self.done:,.0f} of {self.total:,.0f}", self.unit, share)
-        return ", ".join(filter(None, (" ".join(filter(None, words)), self.estimate)))
 
 
 class JobStatus(Struct, frozen=True):

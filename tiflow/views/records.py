@@ -4,13 +4,50 @@ Masters create them, and clients return them unchanged: from the Python API, and
 field needs a default, which clients see when an older master answers. Clients ignore fields that they do not know.
 """
 
-from typing import Any
+from typing import Annotated, Any
 
-from msgspec import Struct, msgpack
+from msgspec import Meta, Struct, msgpack
 
+from tiflow.base.terminal import span
 from tiflow.spec.model import JobSpec, Millis
 
 ENDED = ("succeeded", "failed", "canceled")
+
+_Amount = Annotated[int, Meta(ge=0, le=10**18)] | Annotated[float, Meta(ge=0, le=1e18)]  # which excludes NaN
+
+
+class Progress(Struct, frozen=True):
+    """How far a piece of work is, as a task or the job master of a long-running job reports it."""
+
+    done: _Amount  #: amount of work that is done
+    total: _Amount | None  #: whole amount, which may be an estimate; None if it is unknown
+    unit: str = ""  #: unit of the amounts, for example "rows"; only from job masters
+    label: str = ""  #: name of the work, for example "copying"; only from job masters
+    left_s: _Amount | None = None  #: estimated time until the end; only from job masters
+    message: str = ""  #: what a task is doing
+
+    @property
+    def percent(self) -> int | None:
+        """The share that is done, rounded down, from 0 to 100; None without a total."""
+        if not self.total:
+            return None
+        return int(100 * self.done / max(self.total, self.done))
+
+    @property
+    def estimate(self) -> str:
+        """The time that is left, as text; "" if it is unknown."""
+        return "" if self.left_s is None else f"about {span(max(1, round(self.left_s)))} left"
+
+    def __str__(self) -> str:
+        """For example `copying 250 of 1,000 rows (25%), about 12s left`."""
+        amounts = " of ".join(_number(one) for one in (self.done, self.total) if one is not None)
+        share = "" if self.percent is None else f"({self.percent}%)"
+        words = " ".join(filter(None, (self.label, amounts, self.unit, share)))
+        return ", ".join(filter(None, (words, self.estimate, " ".join(self.message.split()))))
+
+
+def _number(amount: float) -> str:
+    return f"{amount:,.0f}" if amount >= 100 else f"{amount:.3g}"
 
 
 class GroupProgress(Struct, frozen=True):
@@ -137,6 +174,9 @@ class JobInfo(Struct, frozen=True):
     explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
     preparing: tuple[str, ...] = ()  #: what executors do before tasks can start; `waiting` includes these lines
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
+    #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several
+    #: tasks, whose reports are in `TaskInfo.progress`
+    progress: Progress | None = None
 
     @property
     def durable(self) -> bool:
@@ -330,6 +370,7 @@ class TaskInfo(Struct, frozen=True):
     duration_ms: float | None = None  #: run time of an ended task, or the average of its batch; None if unknown
     exit_code: int | None = None  #: of an ended command; -N if signal N killed it; None if unknown
     missing: str = ""  #: why these two are unknown, for example because the executor is gone
+    progress: Progress | None = None  #: the newest report of the running attempt; None if there is none
 
 
 class JobEvent(Struct, frozen=True):

@@ -13,7 +13,8 @@ from tiflow.views.records import GroupProgress, JobInfo, MemberInfo
 def running(status: dict[str, Any], *workers: MemberInfo, state: str = "running") -> JobInfo:
     members = (MemberInfo("master", state, 1, status=status), *workers)
     groups = (GroupProgress("g", total=2, running=1, waiting=1),)
-    return JobInfo("j", state="running", type="replicate", groups=groups, members=members)
+    reported = JobStatus.parse(status).progress if state == "running" else None
+    return JobInfo("j", state="running", type="replicate", groups=groups, members=members, progress=reported)
 
 
 def test_messages_are_printed_once_and_lines_become_rare(capsys, monkeypatch: pytest.MonkeyPatch):

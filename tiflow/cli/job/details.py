@@ -86,7 +86,7 @@ def _show_job(info: JobDetails) -> None:
         ("ended", when(info.ended_at_ms)),
         ("took", took(info)),
         ("status", status.summary),
-        ("progress", status.progress),
+        ("progress", info.progress),
         ("error", "" if repeats_task else info.error.strip()),
         ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
         ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),

@@ -11,7 +11,7 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, is_wide, note, print_data, print_table, when
 from tiflow.cli.job.filters import filter_options, list_arguments, scope
-from tiflow.cli.job.text import percent, short_reason, took
+from tiflow.cli.job.text import percent, short_progress, short_reason, took
 from tiflow.views.records import JobInfo
 
 SORTED_MAX, REASON_CHARS = 1_000, 32
@@ -37,8 +37,9 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
 def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: Any) -> None:
     """List jobs, newest first, including archived ones.
 
-    PROGRESS counts the tasks that succeeded. --sort puts the latest time or the highest number first. It sorts the
-    newest 1,000 jobs that match, and warns if there are more; with --limit 0 it sorts all.
+    PROGRESS counts the tasks that succeeded, or shows what a running call reports. --sort puts the latest time or the
+    highest number first. It sorts the newest 1,000 jobs that match, and warns if there are more; with --limit 0 it
+    sorts all.
 
     \b
     Examples:
@@ -89,6 +90,8 @@ def print_jobs(jobs: Iterable[JobInfo], *, with_project: bool = False) -> None:
 
 
 def _progress(job: JobInfo) -> str:
+    if job.progress is not None:
+        return short_progress(job.progress)
     if job.has_members or not job.total:  # workers and steps come and go, so their number says nothing
         return "   -"
     return f"{percent(job):>4} {job.succeeded}/{job.total}"

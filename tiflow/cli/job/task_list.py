@@ -69,7 +69,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
                 one.group,
                 one.index,
                 cell(one.item) or "-",
-                one.state,
+                f"{one.state} {cell_text(str(one.progress))}" if one.progress else one.state,
                 one.attempt or "-",
                 one.executor or "-",
                 *(when(times.get(one)) for times in (placed, started, ended)),

@@ -5,7 +5,7 @@ from tiflow.cli.common.tasks import Task
 from tiflow.client.results import Result
 from tiflow.errors import escape
 from tiflow.views.attempts import Attempt, ErrorGroup
-from tiflow.views.records import JobInfo, RunInfo, TaskInfo
+from tiflow.views.records import JobInfo, Progress, RunInfo, TaskInfo
 from tiflow.views.steps import StepInfo
 
 CELL_CHARS = 80
@@ -32,6 +32,13 @@ def percent(job: JobInfo) -> str:
     """Return the share of the tasks that succeeded."""
     total = job.total - job.skipped * (job.state == "succeeded")  # without groups that only run after a failure
     return f"{100 * job.succeeded // total}%" if total else "-"
+
+
+def short_progress(progress: Progress) -> str:
+    """For example ` 25% 250/1000`. Fractions are left out."""
+    if progress.percent is None:
+        return f"   - {progress.done:.0f}"
+    return f"{progress.percent:>3}% {progress.done:.0f}/{progress.total:.0f}"
 
 
 def short_reason(job: JobInfo) -> str:

@@ -71,10 +71,10 @@ def how_far(info: JobInfo) -> str:
 def _measure(info: JobInfo) -> tuple[float, float | None, str]:
     """Return how much is done, the total if there is one, and a description."""
     status = JobStatus.of(info)
-    reported = "; ".join(str(part) for part in (status.progress, status.summary) if part)
+    reported = "; ".join(str(part) for part in (info.progress, status.summary) if part)
     text = f"{info.state}: {reported or counts(info)}"
-    if status.progress:
-        return status.progress.done, status.progress.total, text
+    if info.progress:
+        return info.progress.done, info.progress.total, text
     if info.explanations and not info.running:
         text += f"; waits for {info.explanations[0].waits_for}"
     if info.has_members:

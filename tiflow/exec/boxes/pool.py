@@ -21,6 +21,7 @@ from tiflow.exec.linux import task_user
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.sandbox.entry import BoxSpec
 from tiflow.exec.sandbox.policy import Policy
+from tiflow.python import progress
 from tiflow.security.files import write_file
 from tiflow.security.signed import task_token
 
@@ -101,6 +102,8 @@ class Box:
             os.unlink(layout.token_path(self.path))
             with suppress(FileNotFoundError):
                 os.rmdir(self.work_dir)
+            with suppress(FileNotFoundError):
+                os.unlink(layout.progress_path(self.path))
             return self._state() == self._when_new
         except OSError:
             return False
@@ -164,6 +167,7 @@ class Boxes:
         while os.path.isdir(path := f"{layout.boxes_dir(self._data_dir)}/{next(self._numbers)}"):
             pass  # it could not be removed at the start, and may have the files of another task
         variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
+        variables[progress.FILE_VARIABLE] = layout.progress_path(path)
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
         return Box(path, self._next_uid(), variables, self._key, has_tmp=self._policy.has_tmp)

@@ -10,6 +10,7 @@
     projects.msgpack                                     the project of each job; see `shares`
     work/<box>/                                          all that one process of a task can use; see `boxes`
     work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
+    work/<box>/progress                                  see `tiflow.python.progress`
     work/<box>/<process>.unpacked, .tick                 see `unpacking`
     work/<box>/result.…, files.…                         what it has made, until it is moved; see `persist`
     work/<box>.batch                                     see `salvage`
@@ -56,6 +57,10 @@ def tmp_dir(box: str) -> str:
 
 def token_path(box: str) -> str:
     return f"{box}/token"
+
+
+def progress_path(box: str) -> str:
+    return f"{box}/progress"
 
 
 def batch_path(box: str) -> str:

@@ -50,6 +50,7 @@ KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_lim
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
 BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch costs a commit
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
+PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
 
@@ -353,6 +354,7 @@ class Session:
         self._context.cluster.masters = tuple(welcome.masters or self._masters)
         self._context.masters.follow(address, self._masters)
         self._runner.members.resend_all()
+        self._context.progress.resend_all()
         self._runner.workers.step_calls.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
@@ -375,7 +377,7 @@ class Session:
         """Send heartbeats and reports, first the unacknowledged batches of the previous stream."""
         for batch in list(self._agent.outbox.in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
-        kept_at = status_at = now()
+        kept_at = status_at = progress_at = now()
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has them
         last_beat_at = float("-inf")
         sent_draining = False
@@ -401,6 +403,13 @@ class Session:
                 asked_at = now()
                 for calls in steps.take_messages():
                     await stream.write(pb.ExecutorMessage(step_calls=calls))
+            if now() >= progress_at:
+                progress_at = now() + PROGRESS_S
+                self._context.progress.read_all(
+                    (one.box, one.run.assignment) for one in self._runner.processes() if one.run is not None
+                )
+            for progress in self._context.progress.take_messages():  # before the ends of their placements
+                await stream.write(pb.ExecutorMessage(progress=progress))
             outbox = self._agent.outbox
             # also before the end of a member is reported: the leader ignores later reports
             if members.has_unsent and (now() >= status_at or outbox.sendable):
@@ -409,6 +418,8 @@ class Session:
                     await stream.write(pb.ExecutorMessage(report=report))
             beat_at = last_beat_at + self._pace.interval_s
             wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
+            if self._agent.busy_slots:
+                wait_s = min(wait_s, progress_at - now())
             if steps.has_unsent:
                 wait_s = min(wait_s, asked_at + steps.gather_s - now())
             if outbox.sendable and not self._agent.lapsed:

@@ -35,6 +35,10 @@ class Process(Protocol):
     token: str  #: identifies the child in messages to and from the guardian
     box: Box
 
+    @property
+    def run(self) -> Run | None:
+        """The current batch."""
+
 
 P = TypeVar("P", bound=Process)
 

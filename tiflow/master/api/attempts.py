@@ -50,6 +50,8 @@ class AttemptService:
         self._context.record_wait(request.waiter, job.uid)
         page = await list_tasks(state, job, request, self._context.state.executors)
         page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
+        if leader := self._context.reading_leader:
+            page = leader.progress.added_to(job, page)
         if not (ended := [task for task in page if views.has_run(task)]):
             return page
         names = {task.executor for task in ended}

@@ -182,6 +182,7 @@ class JobService:
             explanations=tuple(explanations),
             preparing=tuple(preparing),
             members=tuple(members),
+            progress=self._context.progress_of(job.uid),
             data_bytes=data_bytes(job, groups),
             spec=shown_spec(replace(job.spec, id=names.bare(job.id)), caller.principal)
             if request.with_spec
@@ -224,7 +225,11 @@ class JobService:
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
         page = await list_jobs(await self._context.read(), self._context.archive, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)
-        jobs = (reasons[job.uid].added_to(job) if job.uid in reasons else job for job in page.jobs)
+        jobs = []
+        for job in page.jobs:
+            if job.uid in reasons:
+                job = reasons[job.uid].added_to(job)
+            jobs.append(replace(job, progress=self._context.progress_of(job.uid)))
         return replace(page, jobs=tuple(jobs))
 
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:

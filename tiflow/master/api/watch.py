@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.archive.archive import has_expired
@@ -20,7 +22,7 @@ from tiflow.sched.query.tasks import results
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, job_state
 from tiflow.security.principal import Caller
-from tiflow.views.records import Ended, JobInfo, JobUpdate
+from tiflow.views.records import Ended, JobInfo, JobUpdate, Progress
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between updates of a running job, in seconds
 ROWS_INTERVAL_S = 0.002  #: minimum time between the result rows of a busy pool, in seconds
@@ -41,6 +43,7 @@ class Watch:
         self._uid = request.uid
         self._row = request.from_row  #: next row to send
         self._revision = -1  #: of the job, at the last update
+        self._progress: Progress | None = None  #: at the last update
         self._sent_s = float("-inf")
         self._archived: tuple[State, Job] | None = None
         self._cursors: dict[str, int] = {}  #: as sent, by group
@@ -91,7 +94,8 @@ class Watch:
         if job.expired and self._row < job.result_rows:
             raise has_expired(job.id, "its results cannot be read")
         rows, self._row = _rows_from(self._context, state, job, self._row)
-        info = job_info(state, job)
+        self._progress = self._context.progress_of(job.uid)
+        info = replace(job_info(state, job), progress=self._progress)
         self._revision = info.revision
         return JobUpdate(info, rows, newly_placed(state.groups_of(job), self._cursors))
 
@@ -113,7 +117,9 @@ class Watch:
     def _has_changed(self) -> bool:
         state = self._context.state
         job = state.job_of(self._uid)
-        return job is None or state.job_revision(job) != self._revision
+        if job is None or state.job_revision(job) != self._revision:
+            return True
+        return self._context.progress_of(job.uid) != self._progress
 
 
 @dataclass

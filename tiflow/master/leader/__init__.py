@@ -14,11 +14,12 @@ From the state to the executors:
 From the executors to the state:
 
     registration.py      admits an executor and opens its session
-    session_reader.py    reads the session, and passes most messages to the next four modules
+    session_reader.py    reads the session, and passes most messages to the next five modules
     executor_leases.py   renews a lease for each heartbeat, and declares an executor lost when its lease expires
     task_reports.py      commits the starts and ends of tasks, and acknowledges them
     steps.py             answers the processes of workflows
     members.py           keeps the status of job masters and workers
+    progress.py          keeps the progress that tasks report
 
 The other modules are small pieces of bookkeeping for these parts. A bug that one job triggers fails only that job
 (`job_faults.py`), because the same job would otherwise stop each new leader in turn.

@@ -24,6 +24,7 @@ from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.members import MemberTracker
 from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
+from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.rebalancing import Rebalancing
 from tiflow.master.leader.registration import Registration
 from tiflow.master.leader.schedules import ScheduleRunner
@@ -74,6 +75,7 @@ class Leader:
         self.watchers = Watchers()
         self.blobs = BlobReplicator(replica, term.sessions, archive)
         self.members = MemberTracker(number, replica.machine, term.sessions, faults.fail_job)
+        self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(replica.machine, term.sessions, replica.channels)
 
         # from the state to the executors
@@ -88,7 +90,7 @@ class Leader:
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
         reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
         steps = StepRequests(term, self.watchers, archive, self.waits)
-        self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, archive)
+        self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, self.progress, archive)
 
     def wake(self) -> None:
         """Wake the scheduling loop, because there may be work."""

@@ -34,7 +34,7 @@ from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.items import is_value
 from tiflow.spec.model import ERROR_CHARS_MAX
 from tiflow.views.job_status import JobStatus
-from tiflow.views.records import Explanation, MemberInfo, decode_status
+from tiflow.views.records import Explanation, MemberInfo, Progress, decode_status
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between two updates of a job master, in seconds
 PART_BYTES_MAX = 4 << 20  #: maximum size of the rows in one message
@@ -163,22 +163,30 @@ class MemberTracker:
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Yield what the running job master of a job says that it waits for."""
+        for text in self._master_status(uid).waiting:
+            yield Explanation(
+                MASTER_GROUP,
+                waiting=0,
+                total=1,
+                held=text,
+                executors=0,
+                filters=(),
+                candidates=0,
+                summary=text,
+                cause="job-master",
+                reason=text,
+                waits_for=text,
+            )
+
+    def progress(self, uid: int) -> Progress | None:
+        """Return the progress that the running job master of a job reports."""
+        return self._master_status(uid).progress
+
+    def _master_status(self, uid: int) -> JobStatus:
         reported = self._reported.get((uid, MASTER_GROUP))
-        if reported is not None and reported.placement in self._machine.state.placements:
-            for text in JobStatus.parse(decode_status(reported.status)).waiting:
-                yield Explanation(
-                    MASTER_GROUP,
-                    waiting=0,
-                    total=1,
-                    held=text,
-                    executors=0,
-                    filters=(),
-                    candidates=0,
-                    summary=text,
-                    cause="job-master",
-                    reason=text,
-                    waits_for=text,
-                )
+        if reported is None or reported.placement not in self._machine.state.placements:
+            return JobStatus()
+        return JobStatus.parse(decode_status(reported.status))
 
     def samples(self) -> Iterator[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running attempts. The state may change meanwhile."""

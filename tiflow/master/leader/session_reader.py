@@ -12,6 +12,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.builds import Builds
 from tiflow.master.leader.executor_leases import ExecutorLeases
 from tiflow.master.leader.members import MemberTracker
+from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.task_reports import TaskReports
 from tiflow.master.leader.term import Term
@@ -36,6 +37,7 @@ class SessionReader:
         reports: TaskReports,
         steps: StepRequests,
         members: MemberTracker,
+        progress: ProgressTracker,
         archive: Archive,
     ) -> None:
         self._term = term
@@ -44,6 +46,7 @@ class SessionReader:
         self._reports = reports
         self._steps = steps
         self._members = members
+        self._progress = progress
         self._archive = archive
         self._builds = Builds(term.proposer)
 
@@ -68,6 +71,8 @@ class SessionReader:
                 self._steps.take(session, message.step_calls.calls)
             elif kind == "report":
                 self._members.take_report(session, message.report)
+            elif kind == "progress":
+                self._progress.take(session, message.progress.tasks)
             elif kind == "draining":
                 session.draining = True
             elif kind == "held":

@@ -148,5 +148,5 @@ export function merged(old, job) {
   const isSame = old.state === job.state && old.uid === job.uid;
   const { waiting, explanations, error, follow_up } = old;
   const details = isSame ? { waiting, explanations, error, follow_up } : { waiting: [] };
-  return { ...job, members: old.members, parent: old.parent, ...details };
+  return { ...job, members: old.members, progress: isSame ? old.progress : null, parent: old.parent, ...details };
 }

@@ -1,4 +1,5 @@
-// What the job master of any job type reports as summary, progress and waiting. See tiflow/views/job_status.py.
+// The progress of a call, and what a job master reports as summary, progress and waiting.
+// See tiflow/views/job_status.py.
 import { html } from "../vendor/preact.js";
 import { capital, duration, number, percent } from "../format.js";
 import { Bar, Icon } from "../ui.js";
@@ -18,12 +19,15 @@ export function statusOf(job) {
   return master?.state === "running" && !job.ended_at_ms ? objectOf(master.status) : null;
 }
 
-function Work({ done, total, unit, label, left_s }) {
-  if (amountOf(done) === null || amountOf(total) === null) return null;
+function Work({ done, total, unit, label, left_s, message }) {
+  if (amountOf(done) === null) return null;
+  const note = textOf(message) && html`<p>${message}</p>`;
+  if (total === null) return html`${note}<p class="muted">${number(done)} done</p>`;
+  if (amountOf(total) === null) return null;
   const whole = Math.max(done, total);
   const left = amountOf(left_s) !== null && `about ${duration(1000 * Math.max(1, left_s), left_s < 60)} left`;
   const text = `${textOf(label)} ${number(done)} of ${number(total)} ${textOf(unit)}`.trim();
-  return html`<${Bar} parts=${{ run: done }} total=${whole} />
+  return html`${note}<${Bar} parts=${{ run: done }} total=${whole} />
     <p class="spread muted">
       <span>${capital(text)}</span><span>${[percent(done, whole), left].filter(Boolean).join(", ")}</span>
     </p>`;
@@ -32,8 +36,7 @@ function Work({ done, total, unit, label, left_s }) {
 export function JobStatus({ job }) {
   const status = statusOf(job) ?? {};
   const summary = textOf(status.summary);
-  const { done, total, unit, label, left_s } = objectOf(status.progress) ?? {};
-  const work = Work({ done, total, unit, label, left_s });
+  const work = Work(objectOf(status.progress) ?? job.progress ?? {});
   const notice = (text) =>
     html`<div class="banner warn" role="status">
       <${Icon} name="warn" />

@@ -151,6 +151,7 @@ function WorkflowSummary({ job }) {
   const all = html`<a href=${href("jobs", job.id, { tab: "steps" })}>All steps</a>`;
   return html`
     ${job.error && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
+    <${JobStatus} job=${job} />
     ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
     ${reason && !awaitsStep && html`<${Section} title="Why tasks wait"><${Explanation} job=${job} /><//>`}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
@@ -172,7 +173,7 @@ function TaskSummary({ job, query, specs }) {
   const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks wait">${why}<//>`;
   return html`
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
-    ${hasMembers && html`<${JobStatus} job=${job} />`}
+    <${JobStatus} job=${job} />
     <${Panel} job=${job} />
     <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}

@@ -9,6 +9,7 @@ import {
   Empty,
   Heading,
   Icon,
+  Meter,
   Name,
   Note,
   Progress,
@@ -133,7 +134,14 @@ function Capacity({ slots, executors, raft: { masters } }) {
   </dl>`;
 }
 
+function Reported({ done, total, message }) {
+  if (!total) return html`<span class="muted" title=${message}>${number(done)} done</span>`;
+  const whole = Math.max(done, total);
+  return html`<${Meter} parts=${{ run: done }} total=${whole} title=${message}>${percent(done, whole)}<//>`;
+}
+
 function progressCell(job) {
+  if (job.progress) return html`<${Reported} ...${job.progress} />`;
   const counts = countsOf(job);
   if (isWorkflow(job)) return html`<span class="muted">${counts.running ? `${counts.running} running` : "–"}</span>`;
   if (isLongRunning(job) || job.type === "calls") return html`<span class="muted">${counts.running} running</span>`;

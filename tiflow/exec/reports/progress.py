@@ -1,0 +1,81 @@
+"""Reads the progress that running tasks report (see `tiflow.python.progress`), for the session to send."""
+
+import os
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.boxes.pool import Box
+from tiflow.exec.data import layout
+from tiflow.exec.linux import task_user
+from tiflow.python import progress
+from tiflow.rpc import tiflow_pb2 as pb
+
+TASKS_PER_MESSAGE = 500
+
+
+class ProgressReader:
+    """Keeps the newest unsent report of each task. Progress is not written to the journal."""
+
+    def __init__(self) -> None:
+        self._read_ns: dict[tuple[int, int], int] = {}  #: time of the newest known report, by placement and index
+        self._unsent: dict[tuple[int, int], pb.TaskProgress] = {}
+
+    def read_all(self, running: Iterable[tuple[Box, Assignment]]) -> None:
+        """Read the files of all running tasks. Several tasks may share a box."""
+        by_box: dict[Box, dict[int, Assignment]] = {}
+        for box, assignment in running:
+            by_box.setdefault(box, {})[assignment.placement] = assignment
+        found = [task for box, assignments in by_box.items() for task in self.read(box, assignments)]
+        self._read_ns = {task: self._read_ns[task] for task in found}
+
+    def read(self, box: Box, assignments: dict[int, Assignment]) -> list[tuple[int, int]]:
+        """Read one file, and return the tasks in it. A process can only report for its own `assignments`."""
+        found = []
+        for report in progress.parse(_read_file(box)):
+            assignment = assignments.get(report.placement)
+            if assignment is None or not assignment.start <= report.task_index < assignment.stop:
+                continue
+            task = report.placement, report.task_index
+            found.append(task)
+            if report.at_ns > self._read_ns.get(task, -1):
+                self._read_ns[task] = report.at_ns
+                self._unsent[task] = pb.TaskProgress(
+                    placement=report.placement,
+                    index=report.task_index,
+                    done=report.done,
+                    total=report.total,
+                    message=_masked(report.message, assignment),
+                )
+        return found
+
+    def resend_all(self) -> None:
+        """Treat all reports as new, because a new leader knows none."""
+        self._read_ns.clear()
+
+    def take_messages(self) -> Iterator[pb.Progress]:
+        unsent, self._unsent = iter(self._unsent.values()), {}
+        while part := list(islice(unsent, TASKS_PER_MESSAGE)):
+            yield pb.Progress(tasks=part)
+
+
+def _read_file(box: Box) -> bytes:
+    """The task controls the file, which may be a link or a pipe. Most tasks never create it."""
+    path = layout.progress_path(box.path)
+    if not os.path.lexists(path):
+        return b""
+    try:
+        with task_user.file_access(box.uid):
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            return os.pread(fd, min(os.fstat(fd).st_size, progress.FILE_BYTES_MAX), 0)
+        finally:
+            os.close(fd)
+    except OSError:
+        return b""
+
+
+def _masked(message: bytes, assignment: Assignment) -> str:
+    """A message that was cut may end with the beginning of a secret, which the mask then holds back."""
+    is_complete = len(message) < progress.MESSAGE_BYTES_MAX
+    return assignment.mask().feed(message, is_last=is_complete).decode(errors="ignore")

@@ -1,0 +1,111 @@
+"""The file through which calls tell their executor how far they are.
+
+Each process of a task has its own file, with one record for each running call that has reported. A report overwrites
+its record, and the executor reads the file a few times per second. So a report never waits for anything, frequent
+reports cost the cluster nothing, and the last report is seen even if the call then hangs.
+"""
+
+import os
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+from zlib import crc32
+
+FILE_VARIABLE = "TIFLOW_PROGRESS_FILE"
+AMOUNT_MAX = 1e18
+MESSAGE_BYTES_MAX = 200
+RECORDS_MAX = 4_096  #: if more calls of one process report at the same time, the further ones are not shown
+
+_FIELDS = struct.Struct(f"<QIQddH{MESSAGE_BYTES_MAX}s")
+_CHECKSUM_BYTES = 4  #: after the fields, because the executor may read a record while it is being written
+_RECORD_BYTES = _FIELDS.size + _CHECKSUM_BYTES
+_NO_TOTAL = -1.0
+FILE_BYTES_MAX = RECORDS_MAX * _RECORD_BYTES
+
+
+class Report(NamedTuple):
+    placement: int
+    task_index: int
+    at_ns: int  #: monotonic time
+    done: float
+    total: float | None
+    message: bytes  #: UTF-8, which may have been cut within a character
+
+
+def check(done: object, total: object, message: object) -> tuple[float, float | None]:
+    """Return `done` and `total` as floats. Raises TypeError and ValueError."""
+    if not isinstance(message, str):
+        raise TypeError(f"message = {message!r:.80}: must be a string")
+    if total is None:
+        return _amount("done", done), None
+    return _amount("done", done), _amount("total", total)
+
+
+def _amount(name: str, value: Any) -> float:
+    if not hasattr(value, "__float__"):  # the numbers of NumPy are no instances of int
+        raise TypeError(f"{name} = {value!r:.80}: must be a number; pass text as message=")
+    if not 0 <= value <= AMOUNT_MAX:
+        raise ValueError(f"{name} = {value!r:.80}: must be from 0 to {AMOUNT_MAX:g}")
+    return float(value)
+
+
+class Writer:
+    """Writes the records of this process. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._fd = -1
+        self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
+        self._free: list[int] = []
+        self._lock = threading.RLock()  # a signal handler may report
+        os.register_at_fork(after_in_child=self._after_fork)
+
+    def _after_fork(self) -> None:
+        self._fd = -1  # the child may close it, and reuse its number
+        self._lock = threading.RLock()
+
+    def write(self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack) -> None:
+        """Replace the record of a call, which `at_end` frees. A full disk only loses the report."""
+        number = self._numbers.get(call)
+        if number is None:
+            number = self._take_record(call, at_end)
+        if total is None:
+            total = _NO_TOTAL
+        text = message[:MESSAGE_BYTES_MAX].encode(errors="replace")[:MESSAGE_BYTES_MAX]
+        fields = _FIELDS.pack(*call, time.monotonic_ns(), done, total, len(text), text)
+        try:
+            if self._fd < 0:
+                self._fd = os.open(os.environ[FILE_VARIABLE], os.O_WRONLY | os.O_CREAT, 0o600)
+            os.pwrite(self._fd, fields + _checksum(fields), number * _RECORD_BYTES)
+        except (OSError, KeyError):
+            pass
+
+    def _take_record(self, call: tuple[int, int], at_end: ExitStack) -> int:
+        with self._lock:
+            if call not in self._numbers:
+                self._numbers[call] = self._free.pop() if self._free else len(self._numbers)
+                at_end.callback(self._free_record, call)
+            return self._numbers[call]
+
+    def _free_record(self, call: tuple[int, int]) -> None:
+        with self._lock:
+            self._free.append(self._numbers.pop(call))
+
+
+writer = Writer()
+
+
+def parse(data: bytes) -> Iterator[Report]:
+    """Yield the complete records of a file. A task can write anything there, so the values are not checked."""
+    for start in range(0, len(data) - _RECORD_BYTES + 1, _RECORD_BYTES):
+        fields = data[start : start + _FIELDS.size]
+        if _checksum(fields) != data[start + _FIELDS.size : start + _RECORD_BYTES]:
+            continue
+        placement, index, at_ns, done, total, size, text = _FIELDS.unpack(fields)
+        yield Report(placement, index, at_ns, done, None if total == _NO_TOTAL else total, text[:size])
+
+
+def _checksum(fields: bytes) -> bytes:
+    return crc32(fields).to_bytes(_CHECKSUM_BYTES)
