@@ -8,6 +8,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.spec.limits import LimitUse
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Between, Id, InProject, Length, OneOf, OptionalId
 
@@ -378,6 +379,8 @@ class GroupSpec(Record, frozen=True):
     isolated: bool = False  #: whether each call runs in a new process
     #: tasks of the group that may run at the same time; 0 means unlimited
     concurrency: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+    #: limits that each task acquires together before it starts. A workflow holds them from its start to its end
+    limits: tuple[LimitUse, ...] = ()
 
     @property
     def threads(self) -> int:

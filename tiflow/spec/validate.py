@@ -14,6 +14,7 @@ from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
+from tiflow.spec.limits import check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
@@ -151,6 +152,17 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     if group.packages is not None:
         check_packages(group, group.packages, at)
     _check_retry_on(group, f"{at}retry_on")
+    if group.limits:
+        _check_limits(group, at)
+
+
+def _check_limits(group: GroupSpec, at: str) -> None:
+    if isinstance(group.work, Framework):
+        raise InvalidField(f"{at}limit", "does not apply to the members of a long-running job; remove it")
+    if group.items_from and any(use.limit.key and len(use.keys) != 1 for use in group.limits):
+        reason = "cannot have a key per item if a schedule reads the items at each run; list the items in the job"
+        raise InvalidField(f"{at}limit", reason)
+    check_uses(group.limits, group.count, at)
 
 
 def _check_work(group: GroupSpec, at: str) -> None:

@@ -75,11 +75,13 @@ from tiflow.sched.state.commands import (
     SetBounds,
     SetFormat,
     SetHold,
+    SetLimit,
     SetProject,
     StartWorkers,
     StopWorkers,
     SubmitJob,
     SuspendJob,
+    SweepLimits,
     TaskEvent,
     TaskEvents,
     TriggerSchedule,
@@ -109,6 +111,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.sched.state.snapshot import Head
+from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import (
     After,
     Attachment,
@@ -255,10 +258,10 @@ class Recorder:
         self.random = Random(1)
         self.seen: Counter[str] = Counter()  #: by state and failure of jobs, to show what the log covers
 
-    def propose(self, *commands: AnyCommand) -> None:
+    def propose(self, *commands: AnyCommand, term_at_ms: int = 0) -> None:
         self.now_ms += 250
         commands = tuple(admit(self.machine.state, command) for command in commands)
-        entry = encode_entry(Entry(self.now_ms, self.now_ms + 7, commands))
+        entry = encode_entry(Entry(self.now_ms, self.now_ms + 7, commands, term_at_ms))
         self.log.append(entry)
         self.machine.apply(entry)
         for job in self.machine.state.jobs.values():
@@ -296,6 +299,7 @@ class Recorder:
             self.run_step(step)
         self.use_archive()
         self.use_tokens()
+        self.use_limits()
         self.use_follow_ups()
         self.use_durable_jobs()
         self.propose(SetProject("large", data_bytes_max=1 << 40, memory_bytes_max=1 << 30))
@@ -312,6 +316,18 @@ class Recorder:
         submissions = RestoreJob("lost", 5, ended=(("token-ended", "ended", 3),))
         first = RestoreJob("lost", 5, origin="first")
         self.propose(SetBounds(limits), first, submissions, restored, MarkState(), PlaceTasks((), first_id=1 << 50))
+
+    def use_limits(self) -> None:
+        """Place tasks with keys out of order, after a new leader has advanced the log time."""
+        state = self.machine.state
+        use = LimitUse(LimitSpec("mail", 1, Rate(2, 60_000), "customer"), ("a", "a", "b"))
+        spec = JobSpec("limited", (GroupSpec("g", Command(("true",)), 3, limits=(use,)),))
+        self.propose(SubmitJob(spec, "token-limited", self.now_ms), RegisterExecutor("l", "b", "l", "l:1", 4))
+        uid, incarnation = state.jobs["limited"].uid, state.executors["l"].incarnation
+        self.propose(PlaceTasks(tuple(Place(uid, "g", index, index + 1, 1, "l", incarnation) for index in (2, 0, 1))))
+        started = tuple(TaskEvent(row.id, row.start, row.stop, "started") for row in state.placements_of(uid))
+        self.propose(TaskEvents("l", incarnation, started), term_at_ms=self.now_ms + 100)
+        self.propose(SetLimit("default", "mail", 2, Rate(3, 60_000), paused=True, reset=True), SweepLimits())
 
     def job_with_rare_fields(self, id: str) -> JobSpec:
         """Return a job with the fields that `submission` does not use."""

@@ -10,8 +10,10 @@ from tests.unit.mutants import MUTANTS, ROOT
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.digest import next_digest
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import Bucket
 from tiflow.sched.state.schema import PLAIN_TABLES, Values
 from tiflow.sched.state.snapshot import decode_head, decode_state, encode_state
+from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import JobSpec
 
 each_table = pytest.mark.parametrize("table", PLAIN_TABLES)
@@ -21,6 +23,7 @@ def a_row(table: str, number: int) -> Any:
     """Return a row whose required fields are made from the number."""
     record = PLAIN_TABLES[table].record
     samples = {int: number, str: f"name-{number}", JobSpec: JobSpec("", ())}
+    samples |= {LimitSpec: LimitSpec("a"), Bucket: ("p:a", str(number))}
     required = [one for one in structs.fields(record) if one.default is NODEFAULT is one.default_factory]
     return record(**{one.name: samples.get(one.type, ()) for one in required})
 

@@ -42,11 +42,11 @@ class LogTime:
 
     def __init__(self, state_now_ms: Millis, wall_ms: Millis, monotonic_s: float) -> None:
         ahead = wall_ms - state_now_ms if state_now_ms else 0
-        self._base_ms = (state_now_ms or wall_ms) + min(max(ahead, 0), WALL_STEP_MAX_MS)
+        self.base_ms = (state_now_ms or wall_ms) + min(max(ahead, 0), WALL_STEP_MAX_MS)
         self._since_s = monotonic_s
 
     def now_ms(self, monotonic_s: float) -> Millis:
-        return self._base_ms + int((monotonic_s - self._since_s) * 1_000)
+        return self.base_ms + int((monotonic_s - self._since_s) * 1_000)
 
 
 class Proposer:
@@ -180,7 +180,10 @@ class Proposer:
             self._start_entry()
 
     def _entry(self, batch: list[_Pending]) -> bytes:
-        return join_commands(self.now_ms(), self._clock.now_ms(), [data for data, _, _ in batch])
+        term_at_ms = 0
+        if self._time is not None and self._time.base_ms > self._machine.state.now_ms:
+            term_at_ms = self._time.base_ms
+        return join_commands(self.now_ms(), self._clock.now_ms(), [data for data, _, _ in batch], term_at_ms)
 
     def _requeue(self, batch: list[_Pending]) -> None:
         """Return a batch that Raft has refused to the front of the queue, which keeps an executor's events in

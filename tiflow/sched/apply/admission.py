@@ -43,6 +43,7 @@ from tiflow.sched.state.commands import (
     RevokeToken,
     SendSignal,
     SetHold,
+    SetLimit,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -58,6 +59,7 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.items import are_distinct
+from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
     ERROR_CHARS_MAX,
@@ -314,6 +316,15 @@ def _register_executor(_state: Tables, command: RegisterExecutor) -> RegisterExe
     return command
 
 
+def _set_limit(_state: Tables, command: SetLimit) -> SetLimit:
+    check_fields(command)
+    if not command.name.isprintable():
+        raise InvalidField("name", "must consist of printable characters", command.name)
+    if command.rate is not None and command.rate != NO_RATE:
+        check_fields(command.rate, "rate.")
+    return command
+
+
 def _check_fields(_state: Tables, command: _Command) -> _Command:
     check_fields(command)
     return command
@@ -330,6 +341,7 @@ _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     RegisterExecutor: _register_executor,
     RestoreJob: _restore_job,
     RetryTasks: _check_fields,
+    SetLimit: _set_limit,
     SetProject: _check_fields,
     StartWorkers: _start_workers,
     SubmitJob: _submit_job,

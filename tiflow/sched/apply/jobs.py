@@ -7,6 +7,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.submissions import parse_token, repeated
 from tiflow.sched.apply.tasks import fresh_runs, unset_succeeded
@@ -35,6 +36,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, KeptResult, Millis
 
@@ -94,6 +96,7 @@ def start_job(
             f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
         )
     check_job_fits(state, spec, JOB_BYTES + GROUP_BYTES * len(spec.groups) + spec_bytes, level)
+    check_limits(state, spec.id, spec.project, all_groups(spec))
     uid = state.revision
     job = Job(
         spec.id,

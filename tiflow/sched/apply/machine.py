@@ -45,6 +45,7 @@ from tiflow.sched.apply.jobs import (
     resume_job,
     submit_job,
 )
+from tiflow.sched.apply.limits import set_limit, sweep_limits
 from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.apply.pools import add_group, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
@@ -109,11 +110,13 @@ from tiflow.sched.state.commands import (
     SetBounds,
     SetFormat,
     SetHold,
+    SetLimit,
     SetProject,
     StartWorkers,
     StopWorkers,
     SubmitJob,
     SuspendJob,
+    SweepLimits,
     TaskEvents,
     TriggerSchedule,
     UnarchiveJob,
@@ -178,6 +181,7 @@ class Machine:
         except MsgspecError as error:
             raise UnreadableEntry(f"this log needs a newer tiflow: {error}") from error
         state = self.state
+        state.skipped_ms += max(0, decoded.term_at_ms - state.now_ms)
         state.now_ms = max(state.now_ms, decoded.at_ms)
         state.wall_ms = decoded.wall_ms
         for command in decoded.commands:
@@ -280,6 +284,8 @@ HANDLERS: dict[type, Handler] = {
     ResumeJob: resume_job,
     ExpireJob: expire_job,
     SetProject: set_project,
+    SetLimit: set_limit,
+    SweepLimits: sweep_limits,
     DeleteProject: delete_project,
     PutSchedule: put_schedule,
     DeleteSchedule: delete_schedule,

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.apply.jobs import close_job
+from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_rows_fit
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
@@ -65,6 +66,7 @@ def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int, level
     more_bytes = spec_bytes - dropped_bytes + GROUP_BYTES * (1 - len(draft.dropped))
     tasks = 0 if level is Level.DONE else spec.count
     check_quota(state, job.spec.project, Need(more_bytes, tasks=tasks), level)
+    check_limits(state, job.id, job.spec.project, [spec])
     position = len(job.spec.groups) + job.added
     draft.groups[job.uid, spec.name] = Group(
         job.uid, spec.name, position, spec.count, spec=spec, spec_bytes=spec_bytes

@@ -62,6 +62,8 @@ def _begin_deletion(draft: Draft, name: str) -> None:
         raise ResourceExhausted(f"at most {state.bounds.revoked_names_max} names of projects can be deleted")
     draft.projects[name] = None
     draft.schedules.update((key, None) for key, one in state.schedules.items() if one.spec.project == name)
+    draft.limits.update((id, None) for id, limit in state.limits.items() if limit.project == name)
+    draft.starts.update((bucket, None) for bucket in state.starts if bucket[0] in draft.limits)
     draft.submissions.update((client, None) for client in state.submissions if project_in(client) == name)
     draft.access = replace(
         access,
@@ -96,11 +98,15 @@ def check_rows_fit(draft: Draft, job: Job) -> None:
     check_quota(draft.state, job.spec.project, Need(CHUNK_BYTES * chunks + ROW_BYTES * retries), Level.DONE)
 
 
+def check_project_exists(state: Tables, name: str) -> None:
+    if name not in state.projects and name != DEFAULT_PROJECT:
+        raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
+
+
 def check_job_fits(state: Tables, spec: JobSpec, memory_bytes: int = 0, level: Level = Level.SUBMITTED) -> None:
     """Raise QuotaExceeded if the project has no room to run this job, and NotFound if the project does not exist."""
     name = spec.project
-    if name not in state.projects and name != DEFAULT_PROJECT:
-        raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
+    check_project_exists(state, name)
     # the tasks of follow-ups are not checked when they start
     tasks = max(sum(group.count for group in one.groups) for one in all_specs(spec))
     check_quota(state, name, Need(memory_bytes, jobs=1, tasks=tasks), level)

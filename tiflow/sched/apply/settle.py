@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from tiflow.sched.apply.dependencies import decide
 from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.jobs import close_job
+from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
 from tiflow.sched.apply.steps import end_in_parent, take_results
 from tiflow.sched.state.draft import Draft
@@ -22,6 +23,7 @@ def settle(draft: Draft) -> None:
         for uid in list(draft.touched)[done:]:
             _settle_job(draft, uid)
             done += 1
+    use_limits(draft)
 
 
 def _settle_job(draft: Draft, uid: int) -> None:
@@ -51,6 +53,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
             deadline_at_ms=0,
             queue_deadline_at_ms=0,
         )
+        if job.spec.durable and groups[0].holds:
+            draft.groups[uid, groups[0].name] = replace(groups[0], holds=())
         if job.parent:
             end_in_parent(draft, job)
         if job.spec.on_failure or job.spec.on_success:

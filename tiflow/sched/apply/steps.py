@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.apply.jobs import close_job, find_job, resume_job, start_job
+from tiflow.sched.apply.limits import check_not_held, held_by_workflow
 from tiflow.sched.apply.pools import drop_groups, insert_group
 from tiflow.sched.apply.step_retry import continue_with_children
 from tiflow.sched.apply.tasks import backoff_ms
@@ -80,6 +81,7 @@ def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_
     The arguments may differ this time. A job that has run with other arguments would return a wrong result, so it
     counts as another job with the same id."""
     state, key = draft.state, derive_key(parent.key, step.path)
+    _check_not_held(state, parent, spec.groups[0])
     token = f"{parent.uid}/{state.revision}"
     child = state.jobs.get(spec.id)
     if child is None or child.key != key or (child.started_at_ms and not _has_same_arguments(child.spec, spec)):
@@ -98,6 +100,11 @@ def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_
         end_in_parent(draft, child)
 
 
+def _check_not_held(state: Tables, workflow: Job, spec: GroupSpec) -> None:
+    if spec.limits:
+        check_not_held(state, workflow.spec.project, spec, held_by_workflow(state, workflow))
+
+
 def _has_same_arguments(one: JobSpec, other: JobSpec) -> bool:
     return one.groups[0].items == other.groups[0].items
 
@@ -112,6 +119,7 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
     state, key = draft.state, (job.uid, spec.name)
     if key in state.groups:
         raise FailedPrecondition(f"group {spec.name} of job {job.id} already exists")
+    _check_not_held(state, job, spec)
     level = Level.DONE if command.has_failed else Level.ADDED  # a replay would repeat the attempt that has failed
     insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes, level)
     attempt = 1 + (master_attempt if command.has_failed else job.removed_attempt)

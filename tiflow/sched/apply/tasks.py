@@ -10,12 +10,25 @@ from msgspec.structs import replace
 
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.apply.executor_exclusion import record_failed_start, record_success
+from tiflow.sched.apply.limits import record_starts
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
+from tiflow.sched.state.grants import Grants
+from tiflow.sched.state.limit_index import buckets_of
+from tiflow.sched.state.model import (
+    CHUNK_TASKS,
+    Bucket,
+    Ended,
+    Executor,
+    Group,
+    Placement,
+    ResultRow,
+    Retry,
+    group_spec,
+)
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
@@ -38,6 +51,7 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
     running: dict[str, int] = {}
     free: dict[str, int] = {}  #: by project
     caps = _Caps(state)
+    grants = Grants(state, state.now_ms)
     accepted = []
     draft.next_placement = max(draft.next_placement, command.first_id)
     for place in _with_uid(state, command):
@@ -57,14 +71,32 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
             free[project] = free_slots(state, project)
         if free[project] < place.stop - place.start or why_held_back(state, job):
             continue
-        placement = _place(draft, group, place)
+        buckets = _needed_buckets(state, group, place)
+        if buckets is None or grants.room_in_all(buckets) < place.stop - place.start:
+            continue
+        if buckets and taken > executor.slots:  # in a backlog, they would hold their limits without running
+            continue
+        placement = _place(draft, group, place, buckets)
         if placement is not None:
+            grants.take(buckets, placement.left.bit_count())
             running[executor.uid] = taken
             free[project] -= place.stop - place.start
             if constrained:
                 caps.take(executor, group, place.stop - place.start)
             accepted.append(placement)
     return tuple(accepted)
+
+
+def _needed_buckets(state: Tables, group: Group, place: Place) -> tuple[Bucket, ...] | None:
+    """Return what each task of a place must acquire. None: the tasks differ in that, or do not exist."""
+    limited = state.limit_index.groups.get((group.uid, group.name))
+    if limited is None or group.holds:
+        return ()
+    if place.start < 0 or place.stop > group.count:
+        return None
+    if any(len(set(use.keys[place.start : place.stop])) > 1 for use in limited.spec.limits):
+        return None
+    return buckets_of(limited.ids, limited.spec, place.start)
 
 
 def _with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
@@ -130,6 +162,7 @@ def task_events(draft: Draft, command: TaskEvents) -> int:
         end = _END_HANDLERS.get(event.kind)
         if event.kind == "started" and bits & ~placement.started:
             _log_attempts(draft, placement, bits & ~placement.started, "started")
+            record_starts(draft, placement.buckets, (bits & ~placement.started).bit_count())
             draft.placements[placement.id] = replace(placement, started=placement.started | bits)
         elif end is None or not bits or (event.results and not whole):
             ignored += 1
@@ -300,7 +333,7 @@ def _takes(state: Tables, executor: Executor, place: Place) -> bool:
     )
 
 
-def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
+def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]) -> Placement | None:
     key = (place.uid, place.group)
     job = draft.job(place.uid)
     assert job is not None, f"group {key} has no job"
@@ -309,17 +342,20 @@ def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
     failures, lost_on = 0, _NO_LOSSES
     cursor = group.cursor
     left = bitsets.full(place.stop - place.start)
-    if place.attempt == 1 and not group.steps:
-        if place.start < cursor or place.stop > group.count:
+    if place.attempt == 1 and place.start >= cursor:
+        if place.stop > group.count:
             return None
         gone = revoked_bits(draft.chunk, key, cursor, place.stop) if group.revoked else 0
         skipped = bitsets.full(place.start - cursor)
         left &= ~(gone >> (place.start - cursor))
-        if gone & skipped != skipped or not left:
+        passed = skipped & ~gone
+        if not left or (passed and not buckets):
             return None
+        for start, stop in runs(passed, cursor):  # they wait for other keys of a limit
+            _keep_waiting(draft, key, Retry(start, 1, draft.state.now_ms, stop=stop))
         cursor = place.stop
     else:
-        first = _take_retries(draft, key, place)
+        first = _take_retries(draft, key, place, in_any_order=bool(buckets))
         if first is None:
             return None
         failures, lost_on = first.failures, first.lost_on
@@ -342,11 +378,14 @@ def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
         failures=failures,
         lost_on=lost_on,
         placed_at_ms=draft.state.wall_ms,
+        buckets=buckets,
     )
     draft.next_placement += 1
     draft.placements[placement.id] = placement
     _log_attempts(draft, placement, left, "placed")
     attempts = max(group.attempts, place.attempt)
+    if buckets and job.spec.durable and group.name == MASTER_GROUP:
+        group = replace(group, holds=buckets)
     draft.groups[key] = replace(group, cursor=cursor, running=group.running + left.bit_count(), attempts=attempts)
     return placement
 
@@ -362,13 +401,16 @@ def _log_attempts(
 _NO_LOSSES: tuple[str, ...] = ()
 
 
-def _take_retries(draft: Draft, key: GroupKey, place: Place) -> Retry | None:
+def _take_retries(draft: Draft, key: GroupKey, place: Place, *, in_any_order: bool) -> Retry | None:
     """Delete the retries of the tasks of `place`, and return the first of them. They must be due, and have the same
-    attempt number, failures and losses; otherwise nothing is deleted, and None is returned."""
+    attempt number, failures and losses; otherwise nothing is deleted, and None is returned. With
+    `in_any_order`, the place may begin in the middle of a retry."""
     taken: list[Retry] = []
     position = place.start
     while position < place.stop:
         retry = draft.retry(key, position)
+        if retry is None and in_any_order:
+            retry = draft.retry_with(key, position)
         if retry is None or retry.attempt != place.attempt or retry.due_at_ms > draft.state.now_ms:
             return None
         taken.append(retry)
@@ -377,9 +419,17 @@ def _take_retries(draft: Draft, key: GroupKey, place: Place) -> Retry | None:
         position = retry.stop
     for retry in taken:
         draft.retries[(*key, retry.index)] = None
+    if taken[0].index < place.start:
+        _keep_waiting(draft, key, replace(taken[0], stop=place.start))
     if position > place.stop:
-        draft.retries[(*key, place.stop)] = replace(taken[-1], index=place.stop)
+        _keep_waiting(draft, key, replace(taken[-1], index=place.stop))
     return taken[0]
+
+
+def _keep_waiting(draft: Draft, key: GroupKey, retry: Retry) -> None:
+    """Write a new row for tasks that have waited before."""
+    draft.retries[(*key, retry.index)] = retry
+    draft.split_retries.add((*key, retry.index))
 
 
 # ---- the end of tasks. Each function removes the tasks in `bits`, a subset of `left`, from the placement.
@@ -392,6 +442,7 @@ def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: b
     """
     if placement.blocked:
         placement = _set_blocked(draft, placement, placement.blocked & ~bits)
+    record_starts(draft, placement.buckets, (bits & ~placement.started).bit_count())
     left = placement.left & ~bits
     if left:
         rest = replace(placement, left=left, started=placement.started & left, revoked=placement.revoked & left)

@@ -10,6 +10,7 @@ from tiflow.sched.apply.schedules import active_runs
 from tiflow.sched.query.tasks import results, task_state
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.limit_index import ids_of
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
@@ -47,6 +48,7 @@ def check(state: State) -> None:
     for name, schedule in state.schedules.items():
         assert name == schedule.name, schedule
         _check_schedule(state, schedule)
+    _check_limits(state)
     _check_tables(state)
     _check_indexes(state)
 
@@ -122,7 +124,7 @@ def _check_group(state: State, group: Group) -> None:
             blocked += placement.blocked.bit_count()
     for index, retry in state.retries.get(key, {}).items():
         assert index == retry.index < retry.stop, retry
-        assert retry.attempt > 1 or group.steps, retry
+        assert retry.attempt > 1 or group.steps or state.spec_of(group).limits, retry
         assert len(set(retry.lost_on)) < state.bounds.lost_executors_max, retry
         assert len(retry.lost_on) < state.bounds.losses_max, retry
         retried = _joined(retried, bitsets.mask(index, retry.stop))
@@ -181,6 +183,21 @@ def _check_schedule(state: State, schedule: Schedule) -> None:
         state.bounds.schedule_runs_max + state.bounds.schedule_ended_runs
     )  # including ended runs that were retried
     assert len(active_runs(state, schedule)) <= runs_max, schedule
+
+
+def _check_limits(state: State) -> None:
+    """More attempts than `concurrency` may hold a limit after it was lowered, so that is not checked here."""
+    assert all(id == limit.id for id, limit in state.limits.items())
+    assert state.limit_index.usage.keys() <= state.limits.keys()
+    for bucket, starts in state.starts.items():
+        assert bucket == starts.bucket, starts
+        assert list(starts.times_ms) == sorted(starts.times_ms), starts
+        assert starts.times_ms[-1] <= state.now_ms - state.skipped_ms, starts
+    for key, group in state.groups.items():
+        job = state.jobs[state.job_ids[group.uid]]
+        assert group.ended or set(ids_of(job, group_spec(job, group))) <= state.limits.keys(), group
+        assert not group.holds or (job.spec.durable and not job.ended_at_ms), group
+        assert key not in state.limit_index.queued or group.name not in state.waiting.get(group.uid, ()), group
 
 
 def _check_tables(state: State) -> None:
@@ -266,8 +283,14 @@ def _check_indexes(state: State) -> None:
         "usage",
         "queues",
         "lost",
+        "retry_order",
     ):
         assert getattr(state, index) == getattr(fresh, index), index
+    for index in ("usage", "per_project", "groups", "holders"):
+        assert getattr(state.limit_index, index) == getattr(fresh.limit_index, index), index
+    assert state.limit_index.queued.keys() == fresh.limit_index.queued.keys()
+    for id, usage in state.limit_index.usage.items():
+        assert list(usage.recent) == list(fresh.limit_index.usage[id].recent), id
     assert list(state.dead) == list(fresh.dead)
     for job_uid, names in state.group_names.items():
         assert list(names) == list(fresh.group_names[job_uid]), job_uid

@@ -29,6 +29,8 @@ from tiflow.sched.state.model import (
     Secret,
     Signal,
 )
+from tiflow.spec.limits import CONCURRENCY_MAX, Rate
+from tiflow.spec.limits import NAME_CHARS_MAX as LIMIT_NAME_CHARS_MAX
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
     INLINE_BYTES_MAX,
@@ -249,6 +251,22 @@ class DeleteProject(Record, frozen=True, tag=23):
 
     name: str
     has_no_jobs: bool = False  #: whether the leader has found none in the archive and in the metadata database
+
+
+class SetLimit(Record, frozen=True, tag=90):
+    """Override the values of a limit, pause it or resume it. Fields that are None stay as they are. A limit that does
+    not exist is created if the command gives it a value. Running attempts continue. Idempotent."""
+
+    project: Id
+    name: Annotated[str, Length(1, LIMIT_NAME_CHARS_MAX)]
+    concurrency: Annotated[int | None, Between(1, CONCURRENCY_MAX, or_zero=True)] = None  #: 0 means unlimited
+    rate: Rate | None = None  #: NO_RATE means unlimited
+    paused: bool | None = None
+    reset: bool = False  #: whether earlier overrides are removed first; a pause stays
+
+
+class SweepLimits(Record, frozen=True, tag=91):
+    """Delete some of the unused limits, and of the starts that have left their windows. Idempotent."""
 
 
 class PutSchedule(Record, frozen=True, tag=15):
@@ -666,6 +684,8 @@ AnyCommand: TypeAlias = (
     | ResumeJob
     | ExpireJob
     | SetProject
+    | SetLimit
+    | SweepLimits
     | DeleteProject
     | PutSchedule
     | DeleteSchedule
@@ -710,6 +730,7 @@ class Entry(Record, frozen=True):
     at_ms: Millis  #: log time at which the entry is applied; the state machine has no other clock
     wall_ms: Millis  #: the leader's wall clock, for display and for schedules
     commands: tuple[AnyCommand, ...]
+    term_at_ms: Millis = 0  #: log time at which the term of the leader began; 0 once the state has passed that time
 
 
 _encode = msgpack.Encoder().encode
@@ -721,10 +742,10 @@ def encode_command(command: AnyCommand) -> bytes:
     return _encode(command)
 
 
-def join_commands(at_ms: Millis, wall_ms: Millis, commands: Sequence[bytes]) -> bytes:
+def join_commands(at_ms: Millis, wall_ms: Millis, commands: Sequence[bytes], term_at_ms: Millis = 0) -> bytes:
     """Return an entry with commands that are already encoded."""
-    return _encode(Entry(at_ms, wall_ms, cast(Any, tuple(map(Raw, commands)))))
+    return _encode(Entry(at_ms, wall_ms, cast(Any, tuple(map(Raw, commands))), term_at_ms))
 
 
 def encode_entry(entry: Entry) -> bytes:
-    return join_commands(entry.at_ms, entry.wall_ms, tuple(map(encode_command, entry.commands)))
+    return join_commands(entry.at_ms, entry.wall_ms, tuple(map(encode_command, entry.commands)), entry.term_at_ms)

@@ -27,18 +27,22 @@ from tiflow.sched.state.model import (
     Job,
     JobEvents,
     JobState,
+    Limit,
     Placement,
     Retry,
     Schedule,
     Secret,
+    Starts,
     Submission,
     TaskStep,
+    group_spec,
     job_state,
 )
 from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
-from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
+from tiflow.spec.names import project_in
 from tiflow.spec.record import Record
 
 TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs
@@ -66,8 +70,11 @@ class State(Tables):
             self._charge_job(key[0], -quota.ROW_BYTES * len(self.retries.pop(key, ())))
             self.due.pop(key, None)
             self.lost.pop(key, None)
+            self.retry_order.pop(key, None)
         for (uid, name, index), retry in draft.retries.items():
             self._write_retry((uid, name), index, retry)
+            if retry is not None and (uid, name, index) not in draft.split_retries:
+                self.limit_index.note_waiting((uid, name), index, retry.stop)
         for id, placement in draft.placements.items():
             self._write_placement(id, placement)
         for key, group in draft.groups.items():
@@ -288,6 +295,20 @@ class State(Tables):
             self._charge(schedule.spec.project, quota.JOB_BYTES + schedule.spec_bytes)
             self._index_runs_and_time(schedule)
 
+    def _index_limit(self, old: Limit | None, new: Limit | None) -> None:
+        self.limit_index.write_limit(old, new)
+
+    def _index_starts(self, old: Starts | None, new: Starts | None) -> None:
+        self.limit_index.write_starts(old, new)
+        if row := old or new:
+            self._charge(project_in(row.bucket[0]), quota.starts_bytes(new) - quota.starts_bytes(old))
+
+    def _index_buckets(self, old: Placement | None, new: Placement | None) -> None:
+        row = new or old
+        if row is not None and row.buckets:
+            is_workflow = row.group == MASTER_GROUP and self.jobs[row.job_id].spec.durable
+            self.limit_index.write_placement(old, new, is_workflow=is_workflow)
+
     def _index_runs_and_time(self, schedule: Schedule) -> None:
         self.schedule_of.update(dict.fromkeys(schedule.runs, schedule.name))
         if time := _fire_time(schedule):
@@ -341,6 +362,7 @@ class State(Tables):
             blocked -= old.blocked.bit_count()
         if change or blocked:
             self._count_tasks(row, change, blocked)
+        self._index_buckets(old, placement)
         if stalled := _stalled(placement) - _stalled(old):
             self._account(self._project_of(row.uid)).stalled += stalled
         if placement is None:
@@ -386,6 +408,8 @@ class State(Tables):
         if retry is not None:
             if index not in self.retries.setdefault(key, {}):
                 self._charge_job(key[0], quota.ROW_BYTES)
+                if key in self.retry_order:
+                    insort(self.retry_order[key], index)
             self.retries[key][index] = retry
             if retry.lost_on:
                 self.lost.setdefault(key, {})[index] = None
@@ -396,6 +420,8 @@ class State(Tables):
         if rows is None or index not in rows:
             return
         self._charge_job(key[0], -quota.ROW_BYTES)
+        if key in self.retry_order:
+            del self.retry_order[key][bisect_left(self.retry_order[key], index)]
         if rows.pop(index).lost_on:
             _remove(self.lost, key, index)
         if not rows:
@@ -455,6 +481,7 @@ class State(Tables):
         waits = group.waiting > 0 and not group.held and not self.jobs[self.job_ids[group.uid]].paused
         if waits and group.steps:  # its tasks may all wait for other steps
             waits = (group.uid, group.name) in self.retries
+        waits = self._update_limit_queue(group, waits=waits)
         if waits == (names is not None and group.name in names):
             return
         spec = self.jobs[self.job_ids[group.uid]].spec
@@ -474,6 +501,23 @@ class State(Tables):
                 if not projects:
                     del self.queues[spec.priority]
 
+    def _update_limit_queue(self, group: Group, *, waits: bool) -> bool:
+        """Update `limit_index` for the new version of a group. Return whether it waits without needing a limit."""
+        key, index = (group.uid, group.name), self.limit_index
+        job = self.jobs[self.job_ids[group.uid]]
+        spec = group_spec(job, group)
+        if group.name == MASTER_GROUP and group.holds != index.holders.get(group.uid, ()):
+            index.write_holder(group.uid, group.holds)
+        if not (spec.limits or key in index.groups):
+            return waits
+        needs_limits = bool(spec.limits) and not group.holds
+        index.write_group(job, spec, group, waits=waits and needs_limits)
+        if key not in index.groups:
+            self.retry_order.pop(key, None)
+        elif key not in self.retry_order:
+            self.retry_order[key] = sorted(self.retries.get(key, ()))
+        return waits and not needs_limits
+
     def _note_queue_change(self, uid: int) -> None:
         spec = self.jobs[self.job_ids[uid]].spec
         self.queue_changes.append(((spec.priority, spec.project), uid))
@@ -485,6 +529,8 @@ class State(Tables):
         for name in names:
             group = self.groups.pop((uid, name))
             self.constrained.pop((uid, name), None)
+            self.limit_index.drop_group((uid, name))
+            self.retry_order.pop((uid, name), None)
             del self.group_names[uid][name]
             if not self.group_names[uid]:
                 del self.group_names[uid]
@@ -540,6 +586,11 @@ class State(Tables):
             self.of_job.setdefault(placement.uid, {})[id] = None
             self._count_tasks(placement, placement.left.bit_count(), placement.blocked.bit_count())
             self._account(self._project_of(placement.uid)).stalled += _stalled(placement)
+            self._index_buckets(None, placement)
+        for limit in self.limits.values():
+            self.limit_index.write_limit(None, limit)
+        for starts in self.starts.values():
+            self.limit_index.write_starts(None, starts)
         self.due = {key: _heap(rows) for key, rows in self.retries.items()}
         for key, rows in self.retries.items():
             if lost := {index: None for index, retry in rows.items() if retry.lost_on}:
@@ -571,6 +622,8 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "executors": State._index_executor,
     "failures": State._limit_failures,
     "schedules": State._index_schedule,
+    "limits": State._index_limit,
+    "starts": State._index_starts,
     "submissions": State._limit_submissions,
     "events": State._charge_events,
     "attempt_logs": State._count_attempt_log,

@@ -64,6 +64,7 @@ class Draft(Schema[None]):
         self.placements: dict[int, Placement | None] = {}  #: None: it has ended
         self.ended: dict[ChunkKey, Ended] = {}
         self.retries: dict[ChunkKey, Retry | None] = {}  #: the third part of the key is the index
+        self.split_retries: set[ChunkKey] = set()  #: those of `retries` whose tasks have waited before, too
         self.results: dict[RowKey, ResultRow | None] = {}  #: None: it is deleted
         self.closed: list[GroupKey] = []  #: groups whose retries are deleted
         self.deleted_jobs: list[Job] = []
@@ -156,6 +157,16 @@ class Draft(Schema[None]):
         if full_key in self.retries:
             return self.retries[full_key]
         return self.state.retries.get(key, {}).get(index)
+
+    def retry_with(self, key: GroupKey, index: int) -> Retry | None:
+        """Return the retry that includes a task of a group with limits."""
+        for (uid, name, _), retry in self.retries.items():
+            if retry is not None and retry.index <= index < retry.stop and (uid, name) == key:
+                return retry
+        retry = next(self.state.retries_in(key, index, index + 1), None)
+        if retry is None or (*key, retry.index) in self.retries:
+            return None
+        return retry
 
     def chunk(self, key: ChunkKey) -> Ended:
         return self.ended.get(key) or self.state.ended.get(key) or _NOTHING

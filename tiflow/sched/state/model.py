@@ -19,6 +19,7 @@ from msgspec import field
 
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
+from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Crash, Need
@@ -35,6 +36,7 @@ WEIGHT_MAX = 1_000
 SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
+Bucket: TypeAlias = tuple[str, str]  #: one counter of a limit: the id of the limit, and a key or ""
 
 
 class JobState(StrEnum):
@@ -205,6 +207,8 @@ class Group(Record, frozen=True):
     awaits: int = 0  #: the step for which the job master of a workflow is held, or ANY
     need: Need | None = None  #: with `awaits`: the job master also continues when its project has this room
     crash: Crash | None = None  #: the last step during which the job master of a workflow has died
+    #: what the job master of a workflow has acquired with its first placement. It holds them until the job has ended
+    holds: tuple[Bucket, ...] = ()
 
     @property
     def waiting(self) -> int:
@@ -272,6 +276,7 @@ class Placement(Record, frozen=True):
     revoked: int = 0  #: bit set, a subset of `left`: tasks that are being canceled (CancelTasks)
     blocked: int = 0  #: bit set, a subset of `left`: tasks that wait for other jobs and hold no slot (BlockTasks)
     stalled: bool = False  #: whether the blocked tasks wait for room for their values instead
+    buckets: tuple[Bucket, ...] = ()  #: what each of its tasks has acquired from limits
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""
@@ -284,7 +289,8 @@ class Placement(Record, frozen=True):
 
 
 class Retry(Record, frozen=True):
-    """Tasks [index, stop) of a group that wait to be placed again."""
+    """Tasks [index, stop) of a group that wait to be placed again. Tasks that wait for a limit also get such a row,
+    for their first attempt, when the cursor passes them."""
 
     index: int
     attempt: int  #: number of the next attempt
@@ -314,6 +320,50 @@ class Project(Record, frozen=True):
     mod_revision: int = 0
     data_bytes_max: int = 0  #: needed blobs without copies, and files of checkpoints; 0: `data.quota` of the masters
     memory_bytes_max: int = 0  #: its records in the state; 0: see `quota.memory_quota`
+
+
+class Limit(Record, frozen=True):
+    """A limit of a project. `apply.limits` says who decides its values."""
+
+    id: str  #: PROJECT:NAME
+    declared: LimitSpec  #: as its apps declare it, or else as the newest job does
+    apps: tuple[str, ...] = ()  #: the apps that declare it
+    set_concurrency: int | None = None  #: overrides the declared value; 0 means unlimited
+    set_rate: Rate | None = None  #: overrides the declared value; NO_RATE means unlimited
+    paused: bool = False  #: whether no attempts start
+    used_at_ms: Millis = 0  #: approximate log time of the newest group that uses it
+
+    @property
+    def project(self) -> str:
+        return self.id.partition(":")[0]
+
+    @property
+    def name(self) -> str:
+        return self.id.partition(":")[2]
+
+    @property
+    def concurrency(self) -> int:
+        """The concurrency that applies; 0 means unlimited."""
+        return self.declared.concurrency if self.set_concurrency is None else self.set_concurrency
+
+    @property
+    def rate(self) -> Rate | None:
+        """The rate that applies; None means unlimited."""
+        if self.set_rate is None:
+            return self.declared.rate
+        return self.set_rate if self.set_rate.count else None
+
+    @property
+    def is_set(self) -> bool:
+        """Whether a user has overridden or paused it."""
+        return self.paused or self.set_concurrency is not None or self.set_rate is not None
+
+
+class Starts(Record, frozen=True):
+    """The recent starts in a bucket of a limit that has a rate; see `grants`."""
+
+    bucket: Bucket
+    times_ms: tuple[Millis, ...]  #: ascending, not empty; log time without `State.skipped_ms`
 
 
 class ArchivedJob(Record, frozen=True):

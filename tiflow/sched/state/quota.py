@@ -11,10 +11,11 @@ from enum import IntEnum
 from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.state.checkpoint_table import JobCheckpoints
-from tiflow.sched.state.model import Job, JobEvents, Secret
+from tiflow.sched.state.model import Job, JobEvents, Secret, Starts
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.names import project_in
 from tiflow.spec.steps import Need
 
 # What a record counts apart from its data: about the memory that it takes with its indexes
@@ -180,6 +181,12 @@ def events_bytes(record: JobEvents | None) -> int:
     return sum([ROW_BYTES + len(event.detail) for event in record.events])
 
 
+def starts_bytes(starts: Starts | None) -> int:
+    if starts is None:
+        return 0
+    return 2 * ROW_BYTES + 40 * len(starts.times_ms)
+
+
 def checkpoint_bytes(checkpoints: JobCheckpoints) -> tuple[int, int]:
     """Return the bytes of the checkpoints of a job in memory, and in files."""
     rows = len(checkpoints.values) + len(checkpoints.fences)
@@ -213,5 +220,7 @@ def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
             yield job.spec.project, *checkpoint_bytes(state.checkpoints.jobs[job.uid])
     for schedule in state.schedules.values():
         yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes, 0
+    for (limit, _), starts in state.starts.items():
+        yield project_in(limit), starts_bytes(starts), 0
     for project, size_bytes in secret_bytes(state.access.secrets.values()).items():
         yield project, size_bytes, 0

@@ -22,6 +22,7 @@ from tiflow.sched.state.model import (
     NO_ACCESS,
     Access,
     AttemptLog,
+    Bucket,
     Deleted,
     Drain,
     Executor,
@@ -29,9 +30,11 @@ from tiflow.sched.state.model import (
     History,
     Hold,
     JobEvents,
+    Limit,
     Mark,
     Project,
     Schedule,
+    Starts,
     Submission,
 )
 from tiflow.spec.model import Millis
@@ -110,6 +113,11 @@ class Schema(Values, Generic[_Gone]):
     )
     #: notes of deleted jobs
     deleted: dict[int, Deleted | _Gone] = _table(Deleted, key="uid")
+    limits: dict[str, Limit | _Gone] = _table(Limit, key="id", digest=("concurrency", "paused"))
+    #: only the buckets with recent starts
+    starts: dict[Bucket, Starts | _Gone] = _table(
+        Starts, key="bucket", newest_last=True, size=lambda row: 9 * len(row.times_ms)
+    )
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -118,6 +126,9 @@ class StateSchema(Schema[Never]):
 
     revision: int = 0  #: number of applied commands
     now_ms: Millis = 0  #: log time, which never decreases. All durations use it
+    #: the sum of the steps by which new leaders have advanced log time. They follow wall clocks, which may be wrong,
+    #: so rates do not count them as time that has passed
+    skipped_ms: Millis = 0
     wall_ms: Millis = 0  #: wall clock of the leader at the newest entry, for display and schedules
     digest: int = 0  #: digest of all applied commands
     submissions_from_ms: Millis = 0  #: no submission at or after this log time was dropped from `submissions`

@@ -15,6 +15,7 @@ from msgspec import Struct
 from tiflow.sched.state.archived_jobs import ArchivedJobs
 from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commands import UnarchiveJob
+from tiflow.sched.state.limit_index import LimitIndex
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
@@ -133,6 +134,18 @@ class Tables(StateSchema):
             if placement.group == group:
                 found[placement.executor] = found.get(placement.executor, 0) + placement.left.bit_count()
         return found
+
+    def retries_in(self, key: GroupKey, start: int, stop: int) -> Iterator[Retry]:
+        """Yield the retries that include any of the tasks [start, stop) of a group with limits, in order."""
+        indexes = self.retry_order.get(key, [])
+        for position in range(max(0, bisect_right(indexes, start) - 1), bisect_left(indexes, stop)):
+            retry = self.retries[key][indexes[position]]
+            if retry.stop > start:
+                yield retry
+
+    def has_waiting(self) -> bool:
+        """Whether any tasks wait that a plan might place."""
+        return bool(self.waiting or self.limit_index.queued)
 
     def spec_of(self, group: Group) -> GroupSpec:
         """Return the spec of a group."""
@@ -261,6 +274,9 @@ class Tables(StateSchema):
         self.fires: list[tuple[Millis, str]] = []  #: sorted (next_at_ms, name) of the schedules that wait for a time
         self.due: dict[GroupKey, list[tuple[Millis, int]]] = {}  #: heaps of (due_at_ms, index); some are stale
         self.lost: dict[GroupKey, dict[int, None]] = {}  #: indexes of the retries with `lost_on`
+        self.limit_index = LimitIndex()
+        #: sorted indexes of the retries of the groups with limits, whose tasks are placed in any order
+        self.retry_order: dict[GroupKey, list[int]] = {}
 
 
 _Changed = TypeVar("_Changed", Job, Deleted)

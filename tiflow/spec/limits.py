@@ -1,0 +1,116 @@
+"""Limits: named caps on concurrency and rate that hold across the whole cluster. Decision 71 has the reasons.
+
+A limit belongs to a project. If it has keys, each key has a counter of its own. Masters load no pickles, so the
+client computes the key of each task and sends it as text.
+"""
+
+from hashlib import blake2b
+from typing import Annotated
+
+from tiflow.base.values import show_duration
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.record import Record
+from tiflow.spec.rules import Between, Length, check_fields
+
+NAME_CHARS_MAX = 300
+KEY_CHARS_MAX = 64
+LIMITS_PER_GROUP_MAX = 8
+CONCURRENCY_MAX = 10_000_000
+RATE_COUNT_MAX = 100_000  #: the state keeps the time of each start within the window
+WINDOW_MS_MAX = 31 * 86_400_000
+JOB_PREFIX = "job:"  #: begins the names of the limits that belong to one group of one job
+
+
+class Rate(Record, frozen=True):
+    """At most `count` starts in any window of this length. `Rate(0, 0)` means unlimited."""
+
+    count: Annotated[int, Between(1, RATE_COUNT_MAX)]
+    window_ms: Annotated[int, Between(1, WINDOW_MS_MAX)]
+
+    def __str__(self) -> str:
+        return f"{self.count} per {show_duration(self.window_ms)}"
+
+
+NO_RATE = Rate(0, 0)
+
+
+class LimitSpec(Record, frozen=True):
+    """The definition of a limit. With neither `concurrency` nor `rate`, it refers to a limit that exists."""
+
+    #: unique in the project. With "", the limit belongs to the group that uses it, and is named `job:ID/GROUP`
+    name: Annotated[str, Length(0, NAME_CHARS_MAX)]
+    #: attempts that may run at the same time, per key; 0 means unlimited
+    concurrency: Annotated[int, Between(1, CONCURRENCY_MAX, or_zero=True)] = 0
+    rate: Rate | None = None  #: starts per window, per key; None means unlimited
+    #: where the keys come from, such as the name of an argument; "": the limit has no keys. Masters only show it
+    key: Annotated[str, Length(0, NAME_CHARS_MAX)] = ""
+
+    @property
+    def is_reference(self) -> bool:
+        return not self.concurrency and self.rate is None
+
+
+class LimitUse(Record, frozen=True):
+    """A limit that each task of a group must acquire before it starts."""
+
+    limit: LimitSpec
+    #: empty if the limit has no keys. Otherwise one key for all tasks, or the key of each task; see `short_key`
+    keys: tuple[str, ...] = ()
+
+    def key_of(self, index: int) -> str:
+        """Return the key of a task; "" if the limit has no keys."""
+        if len(self.keys) > 1:
+            return self.keys[index]
+        return self.keys[0] if self.keys else ""
+
+
+def limit_id(project: str, name: str) -> str:
+    """Return the id of a limit in the state. Names of projects have no colons, so projects share no ids."""
+    return f"{project}:{name}"
+
+
+def short_key(text: str) -> str:
+    """Return a valid key for any text. Different texts have different keys, because a text that is too long or not
+    printable gets a digest."""
+    if len(text) < KEY_CHARS_MAX and text.isprintable():
+        return text
+    digest = blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()
+    shown = ascii(text[:KEY_CHARS_MAX])[1:-1]
+    room = KEY_CHARS_MAX - len(digest) - 1
+    return f"{shown[:room]:~<{room}}~{digest}"
+
+
+def check_limit(limit: LimitSpec, at: str = "limit.") -> None:
+    """Raise InvalidField unless the definition is valid. `at` is a prefix for the names of its fields."""
+    check_fields(limit, at)
+    if not limit.name.isprintable():
+        raise InvalidField(f"{at}name", "must consist of printable characters", limit.name)
+    if limit.rate is not None:
+        check_fields(limit.rate, f"{at}rate.")
+    if limit.is_reference and not limit.name:
+        raise InvalidField(f"{at}name", "is missing; name a limit, or set its concurrency or rate")
+    if limit.name.startswith(JOB_PREFIX):
+        raise InvalidField(f"{at}name", f"must not begin with {JOB_PREFIX}, which is reserved", limit.name)
+
+
+def check_uses(uses: tuple[LimitUse, ...], count: int, at: str = "") -> None:
+    """Raise InvalidField unless a group of `count` tasks can have these limits."""
+    Length(0, LIMITS_PER_GROUP_MAX).check(f"{at}limit", uses)
+    names = [use.limit.name for use in uses]
+    for use in uses:
+        name = use.limit.name
+        check_limit(use.limit, f"{at}limit.")
+        if names.count(name) > 1:
+            raise InvalidField(f"{at}limit", "is listed twice; list each limit once", name)
+        if use.keys and not use.limit.key:
+            raise InvalidField(f"{at}limit", "has no key, but its tasks have keys; set its key", name)
+        if use.limit.key and len(use.keys) not in (1, count):
+            reason = f"needs one key, or a key for each of the {count} tasks, but has {len(use.keys)}"
+            raise InvalidField(f"{at}limit", reason, name)
+        _check_keys(use.keys, f"{at}limit.key")
+
+
+def _check_keys(keys: tuple[str, ...], field: str) -> None:
+    for key in keys:
+        if type(key) is not str or len(key) > KEY_CHARS_MAX or not key.isprintable():
+            raise InvalidField(field, f"must be a text of at most {KEY_CHARS_MAX} printable characters", key)
