@@ -60,7 +60,7 @@ def test_the_last_of_many_reports_is_shown_everywhere_until_its_attempt_ends(
 
 def test_each_task_of_a_map_has_its_own_report_without_secrets(client: tiflow.Client, cluster: Cluster):
     secrets = cluster.client(token=cluster.admin_token()).secrets
-    secrets.create("tenant/progress", "hunter2-hunter2")
+    secrets.put("tenant/progress", "hunter2-hunter2")
     code = (
         "import os, time, tiflow; attempt = tiflow.current();"
         "attempt.report(attempt.task_index / 2, message='.' * (190 * attempt.task_index) + os.environ['KEY']); time.sleep(600)"
