@@ -60,8 +60,8 @@ from tiflow.views.records import (
     TaskInfo,
 )
 
-SERVICE = "tiflow.v1.Tiflow"  #: name of the gRPC service
-STORE_SERVICE = "tiflow.v1.Store"  #: under this name, executors serve the subclasses of `HolderRequest`
+SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
+STORE_SERVICE = "tiflow.internal.Store"  #: under this name, executors serve the subclasses of `HolderRequest`
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 HOSTS_PER_PAGE = 100

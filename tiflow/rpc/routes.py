@@ -39,7 +39,7 @@ class _Probe:
     def __init__(self, channel: Any, ticket: bytes) -> None:
         self.began_s = time.monotonic()
         self._uid: str | None = None
-        identify = channel.unary_unary("/tiflow.v1.Executor/Identify")
+        identify = channel.unary_unary("/tiflow.internal.Executor/Identify")
         self._reply = identify.future(b"", timeout=PROBE_S_MAX, metadata=((TICKET, ticket),))
 
     def finds(self, uid: str, within_s: float) -> bool:

@@ -18,7 +18,7 @@ class SessionsStub(object):
             channel: A grpc.Channel.
         """
         self.Session = channel.stream_stream(
-                '/tiflow.v1.Sessions/Session',
+                '/tiflow.internal.Sessions/Session',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ExecutorMessage.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.LeaderMessage.FromString,
                 )
@@ -46,7 +46,7 @@ def add_SessionsServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'tiflow.v1.Sessions', rpc_method_handlers)
+            'tiflow.internal.Sessions', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
 
 
@@ -68,7 +68,7 @@ class Sessions(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.stream_stream(request_iterator, target, '/tiflow.v1.Sessions/Session',
+        return grpc.experimental.stream_stream(request_iterator, target, '/tiflow.internal.Sessions/Session',
             tiflow_dot_rpc_dot_tiflow__pb2.ExecutorMessage.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.LeaderMessage.FromString,
             options, channel_credentials,
@@ -86,62 +86,62 @@ class ExecutorStub(object):
             channel: A grpc.Channel.
         """
         self.FetchResult = channel.unary_stream(
-                '/tiflow.v1.Executor/FetchResult',
+                '/tiflow.internal.Executor/FetchResult',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.FetchRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
         self.FetchStored = channel.unary_stream(
-                '/tiflow.v1.Executor/FetchStored',
+                '/tiflow.internal.Executor/FetchStored',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.StoredRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
         self.Identify = channel.unary_unary(
-                '/tiflow.v1.Executor/Identify',
+                '/tiflow.internal.Executor/Identify',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.IdentifyRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.IdentifyReply.FromString,
                 )
         self.OwnLog = channel.unary_stream(
-                '/tiflow.v1.Executor/OwnLog',
+                '/tiflow.internal.Executor/OwnLog',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
         self.Inspect = channel.unary_unary(
-                '/tiflow.v1.Executor/Inspect',
+                '/tiflow.internal.Executor/Inspect',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.InspectRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
         self.ListFiles = channel.unary_stream(
-                '/tiflow.v1.Executor/ListFiles',
+                '/tiflow.internal.Executor/ListFiles',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ListFilesRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.FileList.FromString,
                 )
         self.Logs = channel.unary_stream(
-                '/tiflow.v1.Executor/Logs',
+                '/tiflow.internal.Executor/Logs',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.LogsRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.LogChunk.FromString,
                 )
         self.Output = channel.unary_stream(
-                '/tiflow.v1.Executor/Output',
+                '/tiflow.internal.Executor/Output',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.OutputRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.OutputPiece.FromString,
                 )
         self.ReadItems = channel.unary_unary(
-                '/tiflow.v1.Executor/ReadItems',
+                '/tiflow.internal.Executor/ReadItems',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsReply.FromString,
                 )
         self.Deliver = channel.unary_unary(
-                '/tiflow.v1.Executor/Deliver',
+                '/tiflow.internal.Executor/Deliver',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.DeliverRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.DeliverReply.FromString,
                 )
         self.AskMember = channel.unary_unary(
-                '/tiflow.v1.Executor/AskMember',
+                '/tiflow.internal.Executor/AskMember',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.FromString,
                 )
         self.Attempts = channel.unary_unary(
-                '/tiflow.v1.Executor/Attempts',
+                '/tiflow.internal.Executor/Attempts',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
@@ -298,7 +298,7 @@ def add_ExecutorServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'tiflow.v1.Executor', rpc_method_handlers)
+            'tiflow.internal.Executor', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
 
 
@@ -318,7 +318,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/FetchResult',
+        return grpc.experimental.unary_stream(request, target, '/tiflow.internal.Executor/FetchResult',
             tiflow_dot_rpc_dot_tiflow__pb2.FetchRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,
@@ -335,7 +335,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/FetchStored',
+        return grpc.experimental.unary_stream(request, target, '/tiflow.internal.Executor/FetchStored',
             tiflow_dot_rpc_dot_tiflow__pb2.StoredRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,
@@ -352,7 +352,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/Identify',
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Identify',
             tiflow_dot_rpc_dot_tiflow__pb2.IdentifyRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.IdentifyReply.FromString,
             options, channel_credentials,
@@ -369,7 +369,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/OwnLog',
+        return grpc.experimental.unary_stream(request, target, '/tiflow.internal.Executor/OwnLog',
             tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,
@@ -386,7 +386,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/Inspect',
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Inspect',
             tiflow_dot_rpc_dot_tiflow__pb2.InspectRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,
@@ -403,7 +403,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/ListFiles',
+        return grpc.experimental.unary_stream(request, target, '/tiflow.internal.Executor/ListFiles',
             tiflow_dot_rpc_dot_tiflow__pb2.ListFilesRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.FileList.FromString,
             options, channel_credentials,
@@ -420,7 +420,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/Logs',
+        return grpc.experimental.unary_stream(request, target, '/tiflow.internal.Executor/Logs',
             tiflow_dot_rpc_dot_tiflow__pb2.LogsRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.LogChunk.FromString,
             options, channel_credentials,
@@ -437,7 +437,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/Output',
+        return grpc.experimental.unary_stream(request, target, '/tiflow.internal.Executor/Output',
             tiflow_dot_rpc_dot_tiflow__pb2.OutputRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.OutputPiece.FromString,
             options, channel_credentials,
@@ -454,7 +454,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/ReadItems',
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/ReadItems',
             tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.ReadItemsReply.FromString,
             options, channel_credentials,
@@ -471,7 +471,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/Deliver',
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Deliver',
             tiflow_dot_rpc_dot_tiflow__pb2.DeliverRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.DeliverReply.FromString,
             options, channel_credentials,
@@ -488,7 +488,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/AskMember',
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/AskMember',
             tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.FromString,
             options, channel_credentials,
@@ -505,7 +505,7 @@ class Executor(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/Attempts',
+        return grpc.experimental.unary_unary(request, target, '/tiflow.internal.Executor/Attempts',
             tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,

@@ -23,7 +23,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
 
-SESSION = "/tiflow.v1.Sessions/Session"
+SESSION = "/tiflow.internal.Sessions/Session"
 RAFT = "/tiflow.raft.v1.Raft"
 TRUE = Command(("true",))
 NOWHERE = (Selector("nowhere", "exists"),)

@@ -50,7 +50,7 @@ def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int, **deliver: A
             request = getattr(pb, method.input_type.name)(**(deliver if name == "Deliver" else {}))
             if hasattr(part := getattr(request, "task", request), "job_uid"):
                 part.job_uid = job_uid
-            call = channel.unary_stream(f"/tiflow.v1.Executor/{name}")
+            call = channel.unary_stream(f"/tiflow.internal.Executor/{name}")
             try:
                 list(call(request.SerializeToString(), timeout=60, metadata=((TICKET, ticket),)))
             except grpc.RpcError as error:
@@ -251,7 +251,10 @@ def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_onc
     job, executor, done = callers.admin.command(["true"]), callers.admin.admin.executors()[0], threading.Event()
     ticket = (TICKET, callers.admin._masters.call(api.GetTicket(job.uid, executor.uid)))
     token = "authorization", f"Bearer {callers.token('viewer')}"
-    ports = (callers.leader, PATHS["GetCaller"], token), (executor.address, "/tiflow.v1.Executor/Identify", ticket)
+    ports = (
+        (callers.leader, PATHS["GetCaller"], token),
+        (executor.address, "/tiflow.internal.Executor/Identify", ticket),
+    )
 
     def never() -> Iterator[bytes]:
         done.wait()

@@ -212,7 +212,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             thief = Tls(str(tmp_path / "both.pem"), stolen.cert_path, stolen.key_path)
             (executor,) = (one.address for one in admin.admin.executors() if one.state == "alive")
             targets = dict.fromkeys(cluster.addresses.values(), api.path(api.GetCaller))
-            targets[executor] = "/tiflow.v1.Executor/Identify"
+            targets[executor] = "/tiflow.internal.Executor/Identify"
             channels = {address: open_channel(address, thief, (), to_master=False) for address in targets}
             assert {call(channels[address], path) for address, path in targets.items()} == {grpc.StatusCode.OK}
             watch = channels[cluster.addresses["m2"]].unary_stream(api.path(api.WatchEvents))

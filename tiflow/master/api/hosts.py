@@ -111,7 +111,7 @@ class HostService:
             try:
                 # its own channel, because a thousand idle ones would keep pinging
                 async with open_aio_channel(executor.address, self._credentials, _OPTIONS, to_master=False) as to:
-                    inspect = to.unary_unary("/tiflow.v1.Executor/Inspect")
+                    inspect = to.unary_unary("/tiflow.internal.Executor/Inspect")
                     reply = await inspect(pb.InspectRequest(in_full=in_full).SerializeToString(), **call)
                 data = pb.Chunk.FromString(reply).data
                 if len(data) > FACTS_BYTES_MAX and not in_full:

@@ -42,7 +42,7 @@ def session_handler(serve: Callable[[AsyncIterator[pb.ExecutorMessage], Any], Aw
         await serve(_messages(first, stream), context)
 
     method = grpc.stream_stream_rpc_method_handler(session, response_serializer=pb.LeaderMessage.SerializeToString)
-    return grpc.method_handlers_generic_handler("tiflow.v1.Sessions", {"Session": method})
+    return grpc.method_handlers_generic_handler("tiflow.internal.Sessions", {"Session": method})
 
 
 async def _messages(first: pb.ExecutorMessage, stream: AsyncIterator[bytes]) -> AsyncIterator[pb.ExecutorMessage]:
