@@ -9,6 +9,7 @@ Users describe a job with options, in Python or in a job file. These are checked
     validate, field_errors     checks of a whole job, and errors that name the option
     items, packs, blobs        how items, files and large values are encoded
     names, keys                job ids, idempotency keys and fencing tokens
+    apps                       the versions and functions of apps
     steps                      the steps and signals of workflows
     follow_ups, notifications  what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, secrets

@@ -134,6 +134,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: if the caller knew only the name of `function`: the names of the call options that the caller has given. The
     #: worker refuses a task whose decorator has further options, because it is too late to apply them
     options: tuple[str, ...] | None = None
+    #: APP/FUNCTION if this calls a function of an app in the job's project (`tiflow.spec.apps`). `program.id` is then
+    #: the version whose code the group has; "": it has none yet
+    deployed: str = ""
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):

@@ -132,6 +132,9 @@ from tiflow.spec.model import (
     Ulimits,
 )
 from tiflow.spec.record import Record
+from tiflow.spec.apps import AppFunction, AppVersion, Timing
+from tiflow.spec.signatures import KEYWORD_ONLY, Hint, Parameter, RecordField
+from tiflow.sched.state.commands import DeleteApp, DeployApp, ScheduleStart
 from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head
@@ -302,6 +305,7 @@ class Recorder:
         self.use_limits()
         self.use_follow_ups()
         self.use_durable_jobs()
+        self.use_apps()
         self.propose(SetProject("large", data_bytes_max=1 << 40, memory_bytes_max=1 << 30))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
@@ -398,6 +402,22 @@ class Recorder:
         self.propose(*(RegisterExecutor("uid-9", at, "e9", "h9:1", 1, location=at, key_id="key") for at in "ab"))
         self.propose(NoteBuild(state.jobs["rare-now"].uid, "e9"))
         self.propose(CloseGroups(state.jobs["rare-now"].uid, "it cannot be planned"))
+
+    def use_apps(self) -> None:
+        """Deploy two versions of an app, delete it, and deploy it again."""
+        hint = Hint("union", parts=(Hint("record", "m:Order"), Hint("choice", choices=("1",))))
+        parameter = Parameter("order", KEYWORD_ONLY, True, hint, {"m:Order": (RecordField("id", Hint("int"), True),)})
+        job = JobSpec("", (GroupSpec("main", Python("m:f", deployed="shop/f")),), is_call=True)
+        timing = Timing("0 0 1 1 *", "Europe/Berlin", "allow", "run-once")
+        function = AppFunction("m:f", job, (parameter,), b'{"retries":1}', timing)
+        version = AppVersion("a" * 12, GroupSpec("code", Python("", (".",))), {"f": function}, ("m",))
+        first = DeployApp("shop", version, "first", 0, {"f": ScheduleStart(1 << 50, (1,))}, "ada")
+        state = self.machine.state
+        self.propose(first)
+        second = replace(first, version=replace(version, id="b" * 12), token="second", replaces=state.revision)
+        self.propose(second)
+        self.propose(DeleteApp("shop", state.revision, force=True))
+        self.propose(replace(first, schedules={"f": ScheduleStart(1 << 50)}))
 
     def register(self, number: int, boot: int) -> None:
         labels = {"gpu": "a100"} if number == 0 else {}

@@ -52,7 +52,8 @@ class MasterService:
         difference = self._context.comparison.difference
         executors = sorted(self._context.executor_clocks_ms().items(), key=lambda item: -abs(item[1]))
         missing = self._storage.missing()
-        if has_had_jobs(self._context.state) or self._context.state.schedules:  # a new cluster has nothing to copy
+        state = self._context.state
+        if has_had_jobs(state) or state.schedules or state.apps:  # a new cluster has nothing to copy
             missing += self._holder.awaited_copies
         return _master_info(
             self._raft.status(),

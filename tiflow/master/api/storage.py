@@ -29,6 +29,7 @@ from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
 from tiflow.raft import backup
 from tiflow.rpc import api
+from tiflow.sched.query.blobs import deployed
 from tiflow.sched.state.commands import ReleaseFiles
 from tiflow.security.principal import Caller
 from tiflow.spec.blobs import Key
@@ -183,9 +184,9 @@ class StorageService:
                 return
             until, names = state.archived, set(state.checkpoints.files)
             jobs = [job for job in state.jobs.values() if not job.ended_at_ms]
-            schedules = [schedule.spec for schedule in state.schedules.values()]
+            owners = deployed(state)
             with self._values.kept(names):
-                wanted = await for_backup.wanted_blobs(state, jobs, schedules)
+                wanted = await for_backup.wanted_blobs(state, jobs, owners)
                 with for_backup.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
                     async for part in _state_parts(head, slices):
                         yield part

@@ -5,6 +5,7 @@ from collections.abc import Collection, Container, Iterator
 from msgspec import Struct
 
 from tiflow.base import terminal
+from tiflow.sched.state.model import App
 from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Schedule, group_spec
@@ -42,7 +43,7 @@ class Available(Struct, frozen=True):
 
 
 def problems(state: State, available: Available) -> Iterator[Problem]:
-    """Yield the problems of the unfinished jobs, the schedules and the secrets."""
+    """Yield the problems of the unfinished jobs, the schedules, the apps and the secrets."""
     key_ids = available.key_ids
     locked = {name: one.key_id for name, one in state.access.secrets.items() if one.key_id not in (key_ids or ())}
     for owner, uses in needed_blobs(state):
@@ -76,15 +77,17 @@ def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Itera
     yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
 
 
-def _about(owner: Job | Schedule, reason: str, remedy: str, *, is_loss: bool = True) -> Problem:
+def _about(owner: Job | Schedule | App, reason: str, remedy: str, *, is_loss: bool = True) -> Problem:
     if isinstance(owner, Job):
         return Problem("job", owner.spec.project, owner.id, reason, remedy, is_loss)
+    if isinstance(owner, App):
+        return Problem("app", owner.project, owner.name, reason, remedy, is_loss)
     return Problem("schedule", owner.spec.project, owner.name, reason, remedy, is_loss)
 
 
-def _without_blobs(owner: Job | Schedule, missing: Collection[Key]) -> Problem:
+def _without_blobs(owner: Job | Schedule | App, missing: Collection[Key]) -> Problem:
     size = terminal.size(sum(key.blob.size_bytes for key in missing))
-    again = "submit the job again" if isinstance(owner, Job) else "deploy or update the schedule again"
+    again = "submit the job again" if isinstance(owner, Job) else "deploy it again"
     remedy = (
         "back up again while the executors are running (--executor-dir reads stopped ones), or add "
         f"other backups; after a restore without the data, start an executor that has it, or {again}"
@@ -92,7 +95,9 @@ def _without_blobs(owner: Job | Schedule, missing: Collection[Key]) -> Problem:
     return _about(owner, f"{size} of its code and data are not in the backup", remedy)
 
 
-def _secrets(state: State, owner: Job | Schedule) -> set[str]:
+def _secrets(state: State, owner: Job | Schedule | App) -> set[str]:
+    if isinstance(owner, App):
+        return {name for group in owner.current.version.groups() for name in group.secrets.values()}
     groups = list(all_groups(owner.spec))
     if isinstance(owner, Job):
         groups += [group.spec for group in state.groups_of(owner) if group.spec is not None]

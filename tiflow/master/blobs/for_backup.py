@@ -13,9 +13,9 @@ from tiflow.master.archive.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.query.blobs import Use, job_blobs
+from tiflow.sched.query.blobs import Use, deployed_blobs, job_blobs
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job
+from tiflow.sched.state.model import App, Job, Schedule
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import JobSpec
@@ -23,15 +23,15 @@ from tiflow.spec.model import JobSpec
 HOLDERS_WAIT_S = 0.1
 
 
-async def wanted_blobs(state: State, jobs: Iterable[Job], schedules: Iterable[JobSpec]) -> dict[Key, bool]:
-    """Return the blobs of these unfinished jobs and schedules, and whether they cannot continue without each blob.
+async def wanted_blobs(state: State, jobs: Iterable[Job], deployed: Iterable[Schedule | App]) -> dict[Key, bool]:
+    """Return the blobs of these unfinished jobs, schedules and apps, and whether each blob is indispensable.
 
     The state changes while it is read, so the blobs of calls that have ended are included: such a call may still be
     running in the backup, or may have to run again because its result is lost.
     """
     wanted: dict[Key, bool] = {}
-    async for spec in in_slices(schedules):
-        wanted |= {Key(spec.project, one.blob): True for group in all_groups(spec) for one in group.attachments}
+    async for owner in in_slices(deployed):
+        wanted |= dict.fromkeys(deployed_blobs(owner), True)
     async for job in in_slices(jobs):
         for key, use in job_blobs(state, job).items():
             wanted[key] = wanted.get(key, False) or use == Use.ACTIVE

@@ -1,4 +1,4 @@
-"""Collects the blobs that schedules and jobs refer to, from the state and from the archive."""
+"""Collects the blobs that apps, schedules and jobs refer to, from the state and from the archive."""
 
 from collections import Counter
 from collections.abc import Collection
@@ -12,7 +12,7 @@ from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.replica.replica import Replica
 from tiflow.sched.query.blobs import Use, needed_blobs
-from tiflow.sched.state.model import Schedule
+from tiflow.sched.state.model import Job
 from tiflow.sched.state.quota import data_quota
 from tiflow.spec.blobs import Key
 from tiflow.spec.model import Millis
@@ -23,7 +23,7 @@ log = structlog.get_logger()
 class References(Struct):
     uses: dict[Key, tuple[Use, Millis]] = {}  #: the highest use of each blob, and the end of its last job
     active: set[Key] = set()  #: the blobs with `Use.ACTIVE`
-    scheduled: set[Key] = set()
+    scheduled: set[Key] = set()  #: the blobs of schedules and apps
     jobs: dict[int, Collection[Key]] = {}  #: the blobs of unfinished jobs, by uid
     has_archive: bool = True  #: whether the archive could be read
 
@@ -39,7 +39,7 @@ async def find_references(replica: Replica, archive: Archive) -> References:
     found = References()
     async for owner, blobs in in_slices(needed_blobs(replica.state)):
         ended_at_ms = 0
-        if isinstance(owner, Schedule):
+        if not isinstance(owner, Job):
             found.scheduled.update(blobs)
         elif owner.ended_at_ms:
             ended_at_ms = owner.ended_at_ms

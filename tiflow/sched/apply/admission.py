@@ -7,6 +7,7 @@ that `apply` uses never imports this module, which an import contract enforces.
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import Rejected
@@ -22,11 +23,13 @@ from tiflow.sched.state.commands import (
     CancelTasks,
     CloseGroups,
     CloseJoining,
+    DeleteApp,
     DeleteArchived,
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
     DeleteSecret,
+    DeployApp,
     DrainExecutor,
     ExpireArchived,
     ExpireExecutor,
@@ -56,6 +59,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
+from tiflow.spec import apps, names
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.items import are_distinct
@@ -68,6 +72,8 @@ from tiflow.spec.model import (
     Framework,
     GroupSpec,
     JobSpec,
+    Python,
+    encoded_bytes,
 )
 from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
@@ -134,6 +140,7 @@ def ends_work(command: AnyCommand) -> bool:
 
 _ENDING = {
     CloseJoining,
+    DeleteApp,
     DeleteArchived,
     CancelJob,
     CancelTasks,
@@ -284,6 +291,48 @@ def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
     return replace(command, spec_bytes=size)
 
 
+def _deploy_app(state: Tables, command: DeployApp) -> DeployApp:
+    version = command.version
+    check_fields(command)
+    apps.check_app_name("app", names.bare(command.name))
+    check_fields(version, "version.")
+    size = len(msgpack.encode(version))
+    if size > apps.VERSION_BYTES_MAX:
+        reason = f"its functions and settings must have at most {apps.VERSION_BYTES_MAX} bytes, got {size}"
+        raise InvalidField("app", f"{reason}; split it into several apps", names.bare(command.name))
+    if not isinstance(version.code.work, Python):
+        raise InvalidField("version.code", "must be Python code")
+    defined: dict[str, object] = {}
+    for limit in version.limits():
+        if defined.setdefault(limit.name, limit) != limit:
+            raise InvalidField("limit", "is defined twice with different values; define it once", limit.name)
+    schedules = {}
+    for name, function in version.functions.items():
+        spec = _check_app_function(state, command, name)
+        if function.timing is not None:
+            schedules[name] = replace(command.schedules[name], spec_bytes=encoded_bytes(spec))
+    return replace(command, schedules=schedules, spec_bytes=size)
+
+
+def _check_app_function(state: Tables, command: DeployApp, name: str) -> JobSpec:
+    """Check a function of a new version, and return the complete job of a call."""
+    function = command.version.functions[name]
+    apps.check_function_name(name)
+    for record in (function, function.timing, *function.parameters):
+        if record is not None:
+            check_fields(record, f"{name}.")
+    work = apps.deployed_work(function.job)
+    if work is None or work.deployed != f"{names.bare(command.name)}/{name}" or len(function.job.groups) != 1:
+        raise InvalidField("function", "must have a job with one group that calls it", name)
+    if function.job.project != names.project_in(command.name):
+        raise InvalidField(f"{name}.project", "must be the project of the app", function.job.project)
+    spec = replace(apps.job_of(command.version, function), id=command.name)
+    _check_new(spec)
+    _check_sent(all_groups(spec))
+    _check_secrets(state, spec)
+    return spec
+
+
 def _trigger_schedule(state: Tables, command: TriggerSchedule) -> TriggerSchedule:
     check_fields(command)
     schedule = state.schedules.get(command.name)
@@ -333,6 +382,7 @@ def _check_fields(_state: Tables, command: _Command) -> _Command:
 _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     AddGroup: _add_group,
     AskOnce: _ask_once,
+    DeployApp: _deploy_app,
     DrainExecutor: _check_fields,
     FireSchedule: _fire_schedule,
     PutSchedule: _put_schedule,

@@ -26,6 +26,7 @@ from tiflow.sched.apply.access import (
     revoke_token,
     use_token,
 )
+from tiflow.sched.apply.apps import delete_app, deploy_app
 from tiflow.sched.apply.archive import add_archive_changes, delete_archived, expire_archived
 from tiflow.sched.apply.checkpoints import release_files, write_checkpoints
 from tiflow.sched.apply.executors import (
@@ -75,11 +76,13 @@ from tiflow.sched.state.commands import (
     CancelTasks,
     CloseGroups,
     CloseJoining,
+    DeleteApp,
     DeleteArchived,
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
     DeleteSecret,
+    DeployApp,
     DrainExecutor,
     EndTimers,
     ExpireArchived,
@@ -292,6 +295,8 @@ HANDLERS: dict[type, Handler] = {
     FireSchedule: fire_schedule,
     PauseSchedule: pause_schedule,
     TriggerSchedule: trigger_schedule,
+    DeployApp: deploy_app,
+    DeleteApp: delete_app,
     DrainExecutor: drain_executor,
     UndrainExecutor: undrain_executor,
     SetFormat: _set_format,

@@ -64,6 +64,7 @@ def _begin_deletion(draft: Draft, name: str) -> None:
     draft.schedules.update((key, None) for key, one in state.schedules.items() if one.spec.project == name)
     draft.limits.update((id, None) for id, limit in state.limits.items() if limit.project == name)
     draft.starts.update((bucket, None) for bucket in state.starts if bucket[0] in draft.limits)
+    draft.apps.update((key, None) for key, app in state.apps.items() if app.project == name)
     draft.submissions.update((client, None) for client in state.submissions if project_in(client) == name)
     draft.access = replace(
         access,

@@ -6,7 +6,7 @@ time that the schedule waits for, so each time is handled once, even if the lead
 
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, NotFound, Rejected, ResourceExhausted
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
 from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
 from tiflow.sched.apply.projects import check_not_deleted
@@ -24,6 +24,7 @@ from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.sched.state.model import ArchivedJob, Job, Schedule
 from tiflow.sched.state.quota import JOB_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
+from tiflow.spec import names
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, Millis
 from tiflow.spec.steps import Need
@@ -38,6 +39,8 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     known = state.schedules.get(command.name)
     if known is not None and known.token == command.token:
         return known
+    if known is not None:
+        _check_not_of_app(known)
     if known is not None and not command.replaces:
         raise AlreadyExists(f"schedule {command.name} already exists; use another name, or --replace (replace=True)")
     project, most = command.spec.project, state.bounds.schedules_max
@@ -49,6 +52,13 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     ):
         raise ResourceExhausted(f"project {project} can have at most {most} schedules; delete some")
     check_quota(state, project, Need(more_bytes), Level.SUBMITTED)
+    return write_schedule(draft, command)
+
+
+def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedule:
+    """Create a schedule, or replace one and keep its runs. `app`: see `Schedule.app`."""
+    state = draft.state
+    known = state.schedules.get(command.name)
     paused = command.paused
     if paused is None:
         paused = known is not None and known.paused
@@ -67,12 +77,13 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         runs=command.runs,
         mod_revision=state.revision,
         spec_bytes=command.spec_bytes,
+        app=app,
     )
     if known is not None:
         # the last period ends with the next time of the old cron line, which may be much later than that of the new
         handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
-        names = ("created_at_ms", "last_at_ms", "outcome", "runs", "archived_runs", "follow_up")
-        kept = {name: getattr(known, name) for name in names}
+        fields = ("created_at_ms", "last_at_ms", "outcome", "runs", "archived_runs", "follow_up")
+        kept = {name: getattr(known, name) for name in fields}
         is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, paused)
         schedule = replace(schedule, handled_ms=handled_ms, **kept)
         if is_same:
@@ -82,7 +93,18 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
 
 
 def delete_schedule(draft: Draft, command: DeleteSchedule) -> None:
-    draft.schedules[find_schedule(draft.state, command.name).name] = None
+    schedule = find_schedule(draft.state, command.name)
+    _check_not_of_app(schedule)
+    draft.schedules[schedule.name] = None
+
+
+def _check_not_of_app(schedule: Schedule) -> None:
+    if schedule.app:
+        name = names.bare(schedule.name)
+        raise FailedPrecondition(
+            f"schedule {name} belongs to the app {names.bare(schedule.app)}; change or remove `cron` in its code and "
+            f"run `tiflow deploy`, or stop it with `tiflow schedule pause {name}`"
+        )
 
 
 def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:

@@ -1,9 +1,9 @@
-"""Which blobs the jobs and schedules of a state refer to, and why. Every reference to a blob is listed here."""
+"""Which blobs the jobs, schedules and apps of a state refer to, and why. Every reference to a blob is listed here."""
 
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
-from tiflow.sched.state.model import Job, JobState, Schedule, group_spec, job_state
+from tiflow.sched.state.model import App, Job, JobState, Schedule, group_spec, job_state
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
@@ -18,16 +18,15 @@ class Use(IntEnum):
     SPARE = 1  #: work that has succeeded had the blob, and might be cloned or computed again
     RETRY = 2  #: a job that has failed or was canceled needs the blob if it is retried; or it is an old result
     RESULT = 3  #: the blob is a durable result of a job that has ended, or the exception of a workflow
-    ACTIVE = 4  #: an unfinished job or a schedule needs the blob
+    ACTIVE = 4  #: an unfinished job, a schedule or a version of an app needs the blob
 
 
-def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule, dict[Key, Use]]]:
-    """Yield each schedule and each job with its blobs, which may be none. The state may change between two items;
+def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule | App, dict[Key, Use]]]:
+    """Yield each app, schedule and job with its blobs, which may be none. The state may change between two items;
     jobs that have left it by then are skipped."""
     jobs = list(state.jobs.values())
-    for schedule in list(state.schedules.values()):
-        keys = (Key(schedule.spec.project, blob) for blob in _attached(all_groups(schedule.spec)))
-        yield schedule, dict.fromkeys(keys, Use.ACTIVE)
+    for owner in deployed(state):
+        yield owner, dict.fromkeys(deployed_blobs(owner), Use.ACTIVE)
     for listed in jobs:
         job = state.job_of(listed.uid)
         if job is None:
@@ -36,6 +35,18 @@ def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule, dict[Key, Use]
         if job.ended_at_ms and not listed.ended_at_ms:  # its end may have passed blobs to its parent or a follow-up
             blobs = dict.fromkeys(blobs, Use.ACTIVE)
         yield job, blobs
+
+
+def deployed(state: Tables) -> list[Schedule | App]:
+    """Return the schedules and the apps, which need their blobs for as long as they exist."""
+    return [*state.schedules.values(), *state.apps.values()]
+
+
+def deployed_blobs(owner: Schedule | App) -> set[Key]:
+    """Return the blobs of a schedule, or of all versions of an app."""
+    if isinstance(owner, Schedule):
+        return {Key(owner.spec.project, blob) for blob in _attached(all_groups(owner.spec))}
+    return {Key(owner.project, blob) for release in owner.releases for blob in _attached(release.version.groups())}
 
 
 def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:

@@ -14,6 +14,7 @@ from tiflow.sched.state.limit_index import ids_of
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
+    App,
     Deleted,
     Executor,
     Group,
@@ -26,6 +27,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.result_table import size_of, unpack
 from tiflow.sched.state.room import blocked_max, room_max
 from tiflow.sched.state.schema import PLAIN_TABLES
+from tiflow.spec.apps import schedule_name
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.steps import ANY
 
@@ -49,6 +51,9 @@ def check(state: State) -> None:
         assert name == schedule.name, schedule
         _check_schedule(state, schedule)
     _check_limits(state)
+    for name, app in state.apps.items():
+        assert name == app.name, app
+        _check_app(state, app)
     _check_tables(state)
     _check_indexes(state)
 
@@ -198,6 +203,14 @@ def _check_limits(state: State) -> None:
         assert group.ended or set(ids_of(job, group_spec(job, group))) <= state.limits.keys(), group
         assert not group.holds or (job.spec.durable and not job.ended_at_ms), group
         assert key not in state.limit_index.queued or group.name not in state.waiting.get(group.uid, ()), group
+def _check_app(state: State, app: App) -> None:
+    ids = [release.version.id for release in app.releases]
+    revisions = [release.revision for release in app.releases]
+    assert len(set(ids)) == len(ids) > 0, ids
+    assert revisions == sorted(revisions, reverse=True), revisions
+    functions = app.current.version.functions
+    declared = {schedule_name(app.name, name) for name, function in functions.items() if function.timing}
+    assert declared == {name for name, schedule in state.schedules.items() if schedule.app == app.name}, app.name
 
 
 def _check_tables(state: State) -> None:
@@ -210,6 +223,7 @@ def _check_tables(state: State) -> None:
     assert all(name == failures.name for name, failures in state.failures.items())
     schedules = Counter(schedule.spec.project for schedule in state.schedules.values())
     assert max(schedules.values(), default=0) <= state.bounds.schedules_max
+    assert all(schedule.app in state.apps for schedule in state.schedules.values() if schedule.app)
     assert all(packed.size_bytes == size_of(unpack(packed)) for packed in state.results.packed.values())
     assert len(state.projects) <= state.bounds.projects_max
     assert all(name == project.name for name, project in state.projects.items())

@@ -31,6 +31,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.spec.limits import CONCURRENCY_MAX, Rate
 from tiflow.spec.limits import NAME_CHARS_MAX as LIMIT_NAME_CHARS_MAX
+from tiflow.spec.apps import APP_NAME_CHARS_MAX, AppVersion
 from tiflow.spec.model import (
     CRON_CHARS_MAX,
     INLINE_BYTES_MAX,
@@ -339,6 +340,37 @@ class TriggerSchedule(Record, frozen=True, tag=22):
     by: str = ""
     spec_bytes: int = 0
     distinct: tuple[str, ...] = ()  #: see FireSchedule
+
+
+class ScheduleStart(Record, frozen=True):
+    """What the leader has computed for a schedule of an app. The fields are those of `PutSchedule`."""
+
+    next_at_ms: Millis
+    runs: tuple[int, ...] = ()
+    spec_bytes: int = 0
+
+
+class DeployApp(Record, frozen=True, tag=110):
+    """Make a version of an app current, and create, change and delete its schedules to match. A rollback is the same
+    command with an earlier version. Idempotent by `token`. Rejected if another deploy has come first, so a late
+    repeat never undoes a newer deploy."""
+
+    name: Annotated[str, InProject(APP_NAME_CHARS_MAX)]
+    version: AppVersion
+    token: Token
+    replaces: int = 0  #: `Release.revision` of the current version as the caller has seen it; 0: the app is new
+    schedules: dict[str, ScheduleStart] = {}  #: for each function with a `timing`, by its name
+    by: str = ""
+    spec_bytes: int = 0
+
+
+class DeleteApp(Record, frozen=True, tag=111):
+    """Delete an app with its versions and schedules. Rejected while it has active jobs, unless `force` is set. A
+    repetition is rejected, also after a new deploy."""
+
+    name: str
+    revision: int  #: `Release.revision` of the current version as the leader has seen it
+    force: bool = False
 
 
 class DrainExecutor(Record, frozen=True, tag=12):
@@ -692,6 +724,8 @@ AnyCommand: TypeAlias = (
     | FireSchedule
     | PauseSchedule
     | TriggerSchedule
+    | DeployApp
+    | DeleteApp
     | DrainExecutor
     | UndrainExecutor
     | SetFormat

@@ -19,6 +19,7 @@ from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.draft import AttemptEvent, Draft
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
+    App,
     AttemptLog,
     Deleted,
     Executor,
@@ -43,6 +44,9 @@ from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
 from tiflow.spec.names import project_in
+from tiflow.spec.apps import deployed_work
+from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.names import key_of
 from tiflow.spec.record import Record
 
 TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs
@@ -474,6 +478,24 @@ class State(Tables):
             usage.jobs += change
             if job.spec.groups and job.spec.groups[0].cause:
                 usage.follow_ups += change
+            self._count_app_job(job, change)
+
+    def _count_app_job(self, job: Job, change: int) -> None:
+        work = deployed_work(job.spec)
+        if work is None:
+            return
+        app = key_of(job.spec.project, work.deployed.partition("/")[0])
+        counts = self.app_jobs.setdefault(app, {})
+        counts[work.program.id] = counts.get(work.program.id, 0) + change
+        if not counts[work.program.id]:
+            del counts[work.program.id]
+        if not counts:
+            del self.app_jobs[app]
+
+    def _charge_app(self, old: App | None, new: App | None) -> None:
+        app = old or new
+        if app is not None:
+            self._charge(app.project, quota.app_bytes(new) - quota.app_bytes(old))
 
     def _update_queue(self, group: Group) -> None:
         """Update `queues` and `waiting` for the new version of a group."""
@@ -624,6 +646,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "schedules": State._index_schedule,
     "limits": State._index_limit,
     "starts": State._index_starts,
+    "apps": State._charge_app,
     "submissions": State._limit_submissions,
     "events": State._charge_events,
     "attempt_logs": State._count_attempt_log,

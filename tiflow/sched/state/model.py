@@ -20,6 +20,8 @@ from msgspec import field
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec.limits import LimitSpec, Rate
+from tiflow.spec import names
+from tiflow.spec.apps import AppVersion
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Crash, Need
@@ -402,6 +404,7 @@ class Schedule(Record, frozen=True):
     handled_ms: tuple[tuple[Millis, Millis], ...] = ((0, 0),)
     archived_runs: tuple[ArchivedJob, ...] = ()  #: those of `runs` that were archived
     follow_up: FollowUp | None = None  #: the newest one for a run that could not start
+    app: str = ""  #: key of the app that declares it; only a deploy of that app can change or delete it
 
     @property
     def note(self) -> str:
@@ -412,6 +415,37 @@ class Schedule(Record, frozen=True):
     def is_blocked(self) -> bool:
         """Whether the schedule is active, but could not start its last run."""
         return not self.paused and self.outcome is not None and self.outcome.is_blocked
+
+
+class Release(Record, frozen=True):
+    """A version of an app, and the last deploy or rollback that made it current."""
+
+    version: AppVersion
+    revision: int  #: revision of that DeployApp
+    at_ms: Millis  #: wall clock of the leader
+    token: str
+    by: str = ""
+    spec_bytes: int = 0  #: size of `version`
+
+
+class App(Record, frozen=True):
+    """A deployed app; see `tiflow.spec.apps`."""
+
+    name: str  #: its key
+    releases: tuple[Release, ...]  #: the current one first, then the newest; each version is listed once
+    mod_revision: int = 0
+
+    @property
+    def project(self) -> str:
+        return names.project_in(self.name)
+
+    @property
+    def current(self) -> Release:
+        return self.releases[0]
+
+    def version(self, id: str) -> AppVersion | None:
+        """Return the version with this id, if it is still kept."""
+        return next((release.version for release in self.releases if release.version.id == id), None)
 
 
 class Deleted(Record, frozen=True):

@@ -12,6 +12,7 @@ from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.state.checkpoint_table import JobCheckpoints
 from tiflow.sched.state.model import Job, JobEvents, Secret, Starts
+from tiflow.sched.state.model import App, Job, JobEvents, Secret
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -201,6 +202,13 @@ def secret_bytes(secrets: Iterable[Secret]) -> Counter[str]:
     return sums
 
 
+def app_bytes(app: App | None) -> int:
+    """Return what the versions of an app count. Their records take several times their encoded size."""
+    if app is None:
+        return 0
+    return sum(JOB_BYTES + 4 * release.spec_bytes for release in app.releases)
+
+
 def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
     """Yield a project, bytes in memory and bytes in files for all records, without using the accounts. O(n)."""
     rows = Counter[int]()
@@ -222,5 +230,7 @@ def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
         yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes, 0
     for (limit, _), starts in state.starts.items():
         yield project_in(limit), starts_bytes(starts), 0
+    for app in state.apps.values():
+        yield app.project, app_bytes(app), 0
     for project, size_bytes in secret_bytes(state.access.secrets.values()).items():
         yield project, size_bytes, 0

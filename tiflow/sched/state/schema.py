@@ -21,6 +21,7 @@ from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.model import (
     NO_ACCESS,
     Access,
+    App,
     AttemptLog,
     Bucket,
     Deleted,
@@ -102,6 +103,9 @@ class Schema(Values, Generic[_Gone]):
     projects: dict[str, Project | _Gone] = _table(Project, key="name")
     schedules: dict[str, Schedule | _Gone] = _table(
         Schedule, key="name", size=lambda row: row.spec_bytes + 100 * len(row.archived_runs)
+    )
+    apps: dict[str, App | _Gone] = _table(
+        App, key="name", size=lambda row: sum(release.spec_bytes for release in row.releases)
     )
     #: the newest submission of each client
     submissions: dict[str, Submission | _Gone] = _table(Submission, key="client", newest_last=True)

@@ -246,6 +246,8 @@ class Tables(StateSchema):
         self.attempt_log_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
+        #: the number of active jobs that call functions of an app, by the key of the app and by `Program.id`
+        self.app_jobs: dict[str, dict[str, int]] = {}
         self.schedule_of: dict[int, str] = {}  #: name of the schedule, by uid of a run
         self.with_client: dict[int, None] = {}  #: uids of the jobs that have a `client_ttl_ms`, in any order
         self.finished: list[tuple[Millis, int]] = []  #: sorted (ended_at_ms, uid) of the ended jobs

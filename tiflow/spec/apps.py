@@ -1,0 +1,140 @@
+"""Apps: named, versioned deployments of functions with their code, packages, schedules and limits.
+
+An app belongs to a project, and has a key like a job (`tiflow.spec.names`). Its functions are called `APP/FUNCTION`.
+A version is immutable. It has the code and the settings once, and for each function a job that lacks them; `job_of`
+puts the two together. Masters can check and start a call from these records alone, without loading any pickle.
+Decision 68 has the reasons.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Annotated
+
+from msgspec.structs import replace
+
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import all_groups, changed
+from tiflow.spec.model import CRON_CHARS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.record import Record
+from tiflow.spec.rules import Length, OneOf
+from tiflow.spec.signatures import Parameter
+from tiflow.spec.limits import LimitSpec
+
+APP_NAME_CHARS_MAX = 39  #: with a function's name and a dot, it must fit into the name of a schedule
+FUNCTION_NAME_CHARS_MAX = 60
+FUNCTIONS_MAX = 1_000  #: per version
+PARAMETERS_MAX = 255
+VERSION_BYTES_MAX = 2 << 20  #: size of a version in the log; its files are blobs
+VERSION_ID_CHARS = 12
+
+_is_app_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*").fullmatch
+_is_function_name = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*").fullmatch
+
+
+class Timing(Record, frozen=True):
+    """When a deployed function starts by itself. The fields are those of a schedule."""
+
+    cron: Annotated[str, Length(1, CRON_CHARS_MAX)]
+    timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)] = "UTC"
+    overlap: Annotated[str, OneOf(("skip", "allow", "replace"))] = "skip"
+    missed: Annotated[str, OneOf(("skip", "run-once"))] = "skip"
+
+
+class AppFunction(Record, frozen=True):
+    """A task or a workflow of an app."""
+
+    target: str  #: module:qualified.name
+    #: a call without arguments, with the options of the decorator. It has one group, which lacks `AppVersion.code`
+    job: JobSpec
+    parameters: Annotated[tuple[Parameter, ...], Length(0, PARAMETERS_MAX)] = ()
+    options: bytes = b"{}"  #: the options of the decorator as a JSON object, as `check_options` returns them
+    timing: Timing | None = None
+
+    @property
+    def is_workflow(self) -> bool:
+        return self.job.durable
+
+
+class AppVersion(Record, frozen=True):
+    """The code, the settings and the functions of an app, as one deploy has sent them."""
+
+    #: a digest of the app's name, files and settings. It is also the id of the `Program` of its worker processes
+    id: Annotated[str, Length(VERSION_ID_CHARS, VERSION_ID_CHARS)]
+    #: what all functions share: `work.path`, `files`, `attachments`, `packages`, `env`, `secrets`, `setup` and
+    #: `selectors`. Its other fields have no meaning
+    code: GroupSpec
+    functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
+    modules: tuple[str, ...] = ()  #: the modules in which the functions were found
+
+    def groups(self) -> Iterator[GroupSpec]:
+        """Yield the groups that have the attachments and the secrets of this version."""
+        yield self.code
+        for function in self.functions.values():
+            yield from all_groups(function.job)
+
+    def limits(self) -> list[LimitSpec]:
+        """Return the named limits that the functions define, each definition once."""
+        used = (use.limit for group in self.groups() for use in group.limits)
+        return list(dict.fromkeys(limit for limit in used if limit.name and not limit.is_reference))
+
+
+def job_of(version: AppVersion, function: AppFunction) -> JobSpec:
+    """Return the complete job for a call of a function without arguments. Its id is not set."""
+
+    def complete(spec: JobSpec) -> JobSpec:
+        return replace(spec, groups=tuple(with_code(group, version) for group in spec.groups))
+
+    return changed(function.job, complete)
+
+
+def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
+    """Add the code and the settings of a version to a group that calls a deployed function. The group's own packages,
+    variables, secrets and setup win. Other groups, such as webhooks, are returned unchanged."""
+    work, code = group.work, version.code
+    if not isinstance(work, Python) or not work.deployed:
+        return group
+    assert isinstance(code.work, Python)
+    shared = code.attachments
+    if group.packages is not None:
+        shared = tuple(attachment for attachment in shared if attachment.role != "packages")
+    return replace(
+        group,
+        work=replace(work, path=code.work.path, program=Program(version.id)),
+        files=code.files,
+        attachments=(*group.attachments, *shared),
+        packages=group.packages or code.packages,
+        env=code.env | group.env,
+        secrets=code.secrets | group.secrets,
+        setup=group.setup or code.setup,
+        selectors=(*code.selectors, *group.selectors),
+    )
+
+
+def deployed_work(spec: JobSpec) -> Python | None:
+    """Return the work of a job that calls a deployed function; None for any other job."""
+    if not spec.groups:
+        return None
+    work = spec.groups[0].work
+    if type(work) is Python and work.deployed:
+        return work
+    return None
+
+
+def schedule_name(app: str, function: str) -> str:
+    """Return the key of the schedule of a function, given the key of its app. It has a dot instead of the slash,
+    because the ids of its runs begin with it. The names of apps have no dots, so no two functions share it."""
+    return f"{app}.{function}"
+
+
+def check_app_name(key: str, name: str) -> None:
+    """Raise InvalidField unless this is a valid name of an app, without its project."""
+    if not _is_app_name(name) or len(name) > APP_NAME_CHARS_MAX:
+        reason = f"must be 1 to {APP_NAME_CHARS_MAX} letters, digits, '_' or '-', beginning with a letter or digit"
+        raise InvalidField(key, reason, name)
+
+
+def check_function_name(name: str) -> None:
+    """Raise InvalidField unless this is a valid name of a function, without its app."""
+    if not _is_function_name(name) or len(name) > FUNCTION_NAME_CHARS_MAX:
+        reason = f"must be 1 to {FUNCTION_NAME_CHARS_MAX} ASCII letters, digits or '_'; rename the function"
+        raise InvalidField("function", reason, name)
