@@ -118,6 +118,8 @@ def _introduced_after(record: Record, format: int) -> Iterator[tuple[int, str, R
 
 def _records_in(value: Any) -> Iterable[Record]:
     """Return the records in the value of a field. It avoids isinstance, which takes 1 us per call here."""
+    if type(value) is dict:
+        return [record for entry in value.values() for record in _records_in(entry)]
     return value if type(value) in (tuple, list) else () if value is None else (value,)
 
 

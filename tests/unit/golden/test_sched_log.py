@@ -38,11 +38,13 @@ from tiflow.sched.state.commands import (
     CancelTasks,
     CloseGroups,
     CloseJoining,
+    DeleteApp,
     DeleteArchived,
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
     DeleteSecret,
+    DeployApp,
     DrainExecutor,
     EndTimers,
     Entry,
@@ -71,6 +73,7 @@ from tiflow.sched.state.commands import (
     RevokeCertificates,
     RevokeToken,
     RewindSchedule,
+    ScheduleStart,
     SendSignal,
     SetBounds,
     SetFormat,
@@ -111,6 +114,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.sched.state.snapshot import Head
+from tiflow.spec.apps import AppFunction, AppVersion, Timing
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import (
     After,
@@ -132,9 +136,7 @@ from tiflow.spec.model import (
     Ulimits,
 )
 from tiflow.spec.record import Record
-from tiflow.spec.apps import AppFunction, AppVersion, Timing
 from tiflow.spec.signatures import KEYWORD_ONLY, Hint, Parameter, RecordField
-from tiflow.sched.state.commands import DeleteApp, DeployApp, ScheduleStart
 from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head

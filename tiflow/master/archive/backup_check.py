@@ -5,10 +5,9 @@ from collections.abc import Collection, Container, Iterator
 from msgspec import Struct
 
 from tiflow.base import terminal
-from tiflow.sched.state.model import App
 from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, Schedule, group_spec
+from tiflow.sched.state.model import App, Job, Schedule, group_spec
 from tiflow.spec.blobs import Key
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import KeptResult, Result, decode_results

@@ -17,8 +17,6 @@ from tiflow.sched.query.blobs import Use, deployed_blobs, job_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import App, Job, Schedule
 from tiflow.spec.blobs import Key
-from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import JobSpec
 
 HOLDERS_WAIT_S = 0.1
 

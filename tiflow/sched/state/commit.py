@@ -42,11 +42,9 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
-from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
-from tiflow.spec.names import project_in
 from tiflow.spec.apps import deployed_work
-from tiflow.spec.model import GroupSpec, Millis
-from tiflow.spec.names import key_of
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
+from tiflow.spec.names import key_of, project_in
 from tiflow.spec.record import Record
 
 TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs

@@ -19,9 +19,9 @@ from msgspec import field
 
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
-from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec import names
 from tiflow.spec.apps import AppVersion
+from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 from tiflow.spec.steps import Crash, Need

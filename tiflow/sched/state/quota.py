@@ -11,8 +11,7 @@ from enum import IntEnum
 from tiflow.base.terminal import size
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.state.checkpoint_table import JobCheckpoints
-from tiflow.sched.state.model import Job, JobEvents, Secret, Starts
-from tiflow.sched.state.model import App, Job, JobEvents, Secret
+from tiflow.sched.state.model import App, Job, JobEvents, Secret, Starts
 from tiflow.sched.state.room import UNLIMITED
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import DEFAULT_PROJECT
