@@ -206,6 +206,8 @@ def all_fields(annotation: Any, outer: tuple[type, ...] = ()) -> set[tuple[type,
 
 def add_used_fields(value: Any, found: set[tuple[type, str]]) -> None:
     """Add the fields that are not at their default, in all records in `value`."""
+    if isinstance(value, dict):
+        value = tuple(value.values())
     if isinstance(value, Record):
         found.add((type(value), ""))
         for field in fields(type(value)):

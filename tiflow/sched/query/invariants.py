@@ -203,6 +203,8 @@ def _check_limits(state: State) -> None:
         assert group.ended or set(ids_of(job, group_spec(job, group))) <= state.limits.keys(), group
         assert not group.holds or (job.spec.durable and not job.ended_at_ms), group
         assert key not in state.limit_index.queued or group.name not in state.waiting.get(group.uid, ()), group
+
+
 def _check_app(state: State, app: App) -> None:
     ids = [release.version.id for release in app.releases]
     revisions = [release.revision for release in app.releases]
