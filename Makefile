@@ -9,7 +9,7 @@ SHELL := bash
 PYTHON ?= python3
 PY := .venv/bin/python
 PIP := $(PY) -m pip --disable-pip-version-check --quiet install --require-hashes
-PROTOS := $(wildcard tiflow/rpc/*.proto tiflow/raft/wire/*.proto)
+PROTOS := $(wildcard tiflow/v1/*.proto tiflow/rpc/*.proto tiflow/raft/wire/*.proto)
 INTEGRATIONS := .tools/integrations
 N ?= 2000
 

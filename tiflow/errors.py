@@ -111,6 +111,7 @@ class TiflowError(Exception):
     code: ClassVar[str]  #: name of the gRPC status
     http_status: ClassVar[int]  #: status code of the HTTP API
     exit_code: ClassVar[int]  #: exit code of the command line
+    job_id: str = ""  #: id of the job that the error is about, if the caller may not know it
 
     def __init__(self, *args: object) -> None:
         super().__init__(*(redact(one) if isinstance(one, str) else one for one in args))

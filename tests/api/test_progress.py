@@ -63,7 +63,8 @@ def test_each_task_of_a_map_has_its_own_report_without_secrets(client: tiflow.Cl
     secrets.put("tenant/progress", "hunter2-hunter2")
     code = (
         "import os, time, tiflow; attempt = tiflow.current();"
-        "attempt.report(attempt.task_index / 2, message='.' * (190 * attempt.task_index) + os.environ['KEY']); time.sleep(600)"
+        "attempt.report(attempt.task_index / 2, message='.' * (190 * attempt.task_index) + os.environ['KEY']);"
+        "time.sleep(600)"
     )
     job = client.command([sys.executable, "-c", code], count=2, secrets={"KEY": "tenant/progress"})
 

@@ -177,6 +177,7 @@ class Client(Connection):
         project: str | Iterable[str] = "",
         type: str | Iterable[str] = "",
         labels: Mapping[str, str] | None = None,
+        function: str = "",
         schedule: str = "",
         search: str = "",
         submitted_after_ms: int = 0,
@@ -191,6 +192,7 @@ class Client(Connection):
             project: One or more projects. Default: all projects.
             type: One or more types, for example "command". Default: all types.
             labels: Labels that a job must have.
+            function: Only list the calls of this function: "shop/f" for an app, "module:f", "module.f", or "f".
             schedule: Only list the runs of this schedule.
             search: A part of the id.
             submitted_after_ms: Only list jobs that were submitted after this time.
@@ -203,6 +205,7 @@ class Client(Connection):
             project=several(project),
             type=several(type),
             label=tuple(f"{key}={value}" for key, value in (labels or {}).items()),
+            function=function,
             schedule=schedule,
             q=search,
             submitted_after_ms=submitted_after_ms,

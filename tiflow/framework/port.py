@@ -44,6 +44,7 @@ RESERVED_ROUTES: Final = frozenset(
         "logs",
         "master",
         "pause",
+        "result",
         "results",
         "resume",
         "retry",

@@ -1,5 +1,6 @@
 """Reads jobs from the archive of a master or from the metadata database. All functions block."""
 
+import re
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -243,6 +244,8 @@ def _conditions(wanted: JobFilter) -> Iterator[sa.ColumnElement[bool]]:
     yield from (
         sa.func.instr(JOBS.c.id, as_ascii(part)) > 0 for part in (names.bare(wanted.q), wanted.schedule) if part
     )
+    if name := re.split("[/:.]", wanted.function)[-1]:
+        yield sa.func.instr(JOBS.c.info, name.encode()) > 0
     if wanted.submitted_after_ms:
         yield JOBS.c.submitted_at_ms > wanted.submitted_after_ms
     if wanted.submitted_before_ms:

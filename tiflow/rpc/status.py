@@ -54,14 +54,14 @@ class CallError(Exception):
         return self._metadata
 
 
-async def abort(context: Any, error: TiflowError) -> NoReturn:
+async def abort(context: Any, error: TiflowError, more: Metadata = ()) -> NoReturn:
     """End a call on a grpc.aio server with an error."""
     import grpc
 
     details = " ".join(str(error)[: 10 * DETAILS_BYTES_MAX].split()) or type(error).__name__
     if len(data := details.encode(errors="replace")) > DETAILS_BYTES_MAX:
         details = f"{data[:DETAILS_BYTES_MAX].decode(errors='ignore')} …"
-    await context.abort(grpc.StatusCode[error.code], details, trailing_metadata(error))
+    await context.abort(grpc.StatusCode[error.code], details, (*trailing_metadata(error), *more))
     raise AssertionError("context.abort returned")
 
 

@@ -72,6 +72,15 @@ RIGHTS: Final = {
     "Executor/ReadItems": MASTERS_ONLY,
     "Executor/Attempts": MASTERS_ONLY,
     "Executor/Inspect": MASTERS_ONLY,
+    # ---- the public gRPC API, which calls the methods of `rpc.api`. Health checks are open, like /readyz
+    "Jobs/StartJob": _SUBMIT,
+    "Jobs/GetJob": _VIEW,
+    "Jobs/ListJobs": _VIEW,
+    "Jobs/WatchJob": _VIEW,
+    "Jobs/CancelJob": Right(SUBMITTER, (TASK,)),
+    "Cluster/ListExecutors": _VIEW,
+    "Cluster/ListMasters": _VIEW,
+    "ServerReflection/ServerReflectionInfo": _VIEW,
     # ---- between masters
     "Raft/Introduce": MASTERS_ONLY,
     "Raft/Stream": MASTERS_ONLY,
@@ -114,6 +123,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/grid": _VIEW,
     "GET /api/v1/jobs/{id}/checkpoints": _SUBMIT,
     "GET /api/v1/jobs/{id}/logs": _VIEW,
+    "GET /api/v1/jobs/{id}/result": _VIEW,
     "GET /api/v1/jobs/{id}/results": _VIEW,
     "GET /api/v1/schedules": _VIEW,
     "POST /api/v1/schedules": _SUBMIT,

@@ -14,8 +14,8 @@ STATES: tuple[State, ...] = get_args(State)
 _Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]
 _Texts: TypeAlias = Annotated[tuple[_Text, ...], Meta(max_length=100)]
 _AtMs: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
-#: takes the id, the type, the project, the labels and the submission time of a job
-Matcher: TypeAlias = Callable[[str, str, str, Mapping[str, str], int], bool]
+#: takes the id, the type, the project, the labels, the submission time and the function of a job
+Matcher: TypeAlias = Callable[[str, str, str, Mapping[str, str], int, str], bool]
 
 
 class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -29,6 +29,7 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
     q: Annotated[_Text, Meta(description="a part of the id")] = ""
     submitted_after_ms: _AtMs = 0
     submitted_before_ms: _AtMs = 0
+    function: Annotated[_Text, Meta(description="`app/f`, `module:f`, `module.f`, or `f` in any app or module")] = ""
 
     @property
     def has_only_states(self) -> bool:
@@ -48,7 +49,7 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         types, projects, wanted_labels = set(self.type), set(self.project), self.labels().items()
         searched, part = project_in(self.q, ""), bare(self.q)
         before_ms = self.submitted_before_ms or float("inf")
-        return lambda id, type, project, labels, submitted_at_ms: (
+        return lambda id, type, project, labels, submitted_at_ms, function: (
             part in bare(id)
             and searched in ("", project)
             and (not types or type in types)
@@ -56,7 +57,15 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
             and wanted_labels <= labels.items()
             and (not self.schedule or (id.startswith(self.schedule) and schedule_of(id) == self.schedule))
             and (self.submitted_after_ms or -1) < submitted_at_ms < before_ms
+            and (not self.function or is_function(self.function, function))
         )
+
+
+def is_function(wanted: str, function: str) -> bool:
+    """Whether `JobInfo.function` is the function that a user has named; see `JobFilter.function`."""
+    if "/" in wanted or ":" in wanted:
+        return function == wanted
+    return f".{function}".replace(":", ".").replace("/", ".").endswith(f".{wanted}")
 
 
 def parse_states(names: Iterable[str], key: str) -> tuple[State, ...]:

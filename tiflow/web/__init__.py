@@ -14,7 +14,8 @@ Its handlers do not read the state. They send the same requests as a gRPC client
 the `MasterApi` protocol, so both APIs share their checks and their forwarding to the leader.
 
 A handler that does more than pass on a request is in the module of its subject: `jobs`, `bulk`, `attempts`, `logs`,
-`results`, `workflows`, `events`, `cluster`, `overview`, `downloads` or `access`. `engine` adds the fields of the TiDB
+`results`, `functions`, `workflows`, `events`, `cluster`, `overview`, `downloads` or `access`.
+`engine` adds the fields of the TiDB
 tiflow engine's API. `members` forwards requests to job masters and workers, and `dashboard` serves the files in
 static/, with the `panels` that job types add.
 """

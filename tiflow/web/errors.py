@@ -2,7 +2,7 @@
 
 from contextvars import ContextVar
 
-from msgspec import Struct, json
+from msgspec import UNSET, Struct, UnsetType, json
 from starlette.responses import Response
 
 from tiflow.errors import InvalidArgument, NotLeader, TiflowError
@@ -17,6 +17,7 @@ class Error(Struct, frozen=True):
     code: str
     message: str
     request_id: str
+    job_id: str | UnsetType = UNSET  #: of a start that may have succeeded
 
 
 class TooLarge(InvalidArgument):
@@ -43,7 +44,7 @@ def error_response(error: TiflowError) -> Response:
     message = str(error)[:MESSAGE_CHARS_MAX].encode(errors="replace").decode()
     if isinstance(error, NotLeader) and not error.leader:
         message += "; GET /api/v1/raft shows the cause, and most reads work with consistency=stale"
-    body = Error(error.code, message, request_id.get())
+    body = Error(error.code, message, request_id.get(), error.job_id or UNSET)
     headers = {"retry-after": "1"} if error.http_status in (429, 503) else {}
     if error.http_status == 401:
         headers["www-authenticate"] = "Bearer"

@@ -12,7 +12,7 @@ from msgspec.structs import asdict, fields, replace
 from tiflow.base.clock import SystemClock
 from tiflow.base.ids import new_id
 from tiflow.base.values import parse_duration_ms
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
@@ -24,6 +24,8 @@ from tiflow.web.engine import OUR_STATES, OUR_TYPES, EngineJob, Job, job_view, s
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
 WAIT_MS_MAX = 30_000
+START_S_MAX = 20.0
+NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
 
 IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets masked")]
@@ -41,9 +43,12 @@ class DryRun(Parameters, frozen=True):
     dry_run: Annotated[bool, Meta(description="change nothing, and answer what would happen")] = False
 
 
-class JobQuery(Parameters, frozen=True):
-    include_config: IncludeConfig = False
+class Wait(Parameters, frozen=True):
     wait: Annotated[str, Meta(description="wait up to this long, at most `30s`, for the end of the job")] = "0s"
+
+
+class JobQuery(Wait, frozen=True):
+    include_config: IncludeConfig = False
 
 
 class TaskFilter(Paging, frozen=True):
@@ -140,33 +145,59 @@ async def delete_job(call: Call) -> Empty:
 
 
 async def submit_job(call: Call) -> Job:
-    spec = await _spec(call, call.body, "body")
+    return job_view(await start_tree(call, call.body, "body", dry_run=call.query.dry_run))
+
+
+async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bool = False) -> JobInfo:
+    """Start the job that has these keys of a job file. Errors call the keys `name`."""
+    spec = await _spec(call, tree, name)
     if any(group.items_from for group in spec.groups):
         raise InvalidArgument(
             "items: only schedules can have items-glob or items-file here; send the items as a list"
         )
-    if call.query.dry_run:
+    if dry_run:
         id = spec.id or new_id(SystemRandom(), SystemClock().now_ms())
-        return job_view(await call.ask(api.CheckJob(replace(spec, id=id))))
+        return await call.ask(api.CheckJob(replace(spec, id=id)))
     return await start(call, spec.id, lambda id, token, now_ms: api.SubmitJob(replace(spec, id=id), token, now_ms))
 
 
-async def start(call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> Job:
+async def start(call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> JobInfo:
     """Start a job. `request` takes its id, a token and the time. Without `id`, the id comes from the idempotency key,
     or is generated."""
     token, now_ms = call.token(), SystemClock().now_ms()
     while not (id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
-            return submitted(await call.ask(request(new_id(SystemRandom(), now_ms), token, now_ms)))
-    return submitted(await call.ask(request(id or f"k-{token[:20]}", token, now_ms)))
+            generated = new_id(SystemRandom(), now_ms)
+            return await _submit(call, generated, request(generated, token, now_ms))
+    id = id or f"k-{token[:20]}"
+    return await _submit(call, id, request(id, token, now_ms))
+
+
+async def _submit(call: Call, id: str, request: api.Request[JobInfo]) -> JobInfo:
+    """Send a submission. An error after which the job may exist has its id."""
+    try:
+        async with asyncio.timeout(min(START_S_MAX, call.by.timeout_s)):
+            return _existing(await call.ask(request))
+    except (TimeoutError, OutcomeUnknown) as cause:
+        remedy = "the same idempotency key" if call.key else f"the id {id}"
+        error = OutcomeUnknown(
+            f"job {id} may have started ({str(cause) or 'no answer in time'}); it is safe to repeat the request "
+            f"with {remedy}"
+        )
+        error.job_id = id
+        raise error from None
 
 
 def submitted(job: JobInfo) -> Job:
+    return job_view(_existing(job))
+
+
+def _existing(job: JobInfo) -> JobInfo:
     if not job.state:
         raise FailedPrecondition(
             f"job {job.id} was submitted with this Idempotency-Key before, and is deleted or cannot be read now"
         )
-    return job_view(job)
+    return job
 
 
 async def put_schedule(call: Call) -> ScheduleInfo:
@@ -195,15 +226,21 @@ async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:
 
 async def get_job(call: Call) -> Job:
     id, query = call.path["id"], call.query
-    if wait_ms := parse_duration_ms(query.wait, "wait", 0, WAIT_MS_MAX):
-        with suppress(TimeoutError):
-            without_rows = call.master.stream(api.WatchJob(id, from_row=1 << 53), call.by)
-            async with asyncio.timeout(wait_ms / 1_000), aclosing(without_rows) as updates:
-                async for _ in updates:  # until the job has ended
-                    pass
+    await wait_for_end(call, id, 0, parse_duration_ms(query.wait, "wait", 0, WAIT_MS_MAX))
     info = await call.ask(api.GetJob(id, query.include_config))
     job = await call.master.compute(lambda: job_view(info), call.by) if info.spec else job_view(info)
     return replace(job, waiting=None, members=None) if call.without_leader else job
+
+
+async def wait_for_end(call: Call, id: str, uid: int, wait_ms: int) -> None:
+    """Wait until the job has ended, for at most `wait_ms`."""
+    if not wait_ms:
+        return
+    with suppress(TimeoutError):
+        without_rows = call.master.stream(api.WatchJob(id, uid, NO_ROWS), call.by)
+        async with asyncio.timeout(wait_ms / 1_000), aclosing(without_rows) as updates:
+            async for _ in updates:
+                pass
 
 
 async def list_tasks(call: Call) -> Tasks:

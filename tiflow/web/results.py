@@ -26,6 +26,12 @@ LINES = "application/jsonl"
 VALUE_BYTES_MAX = 1 << 20  #: converting a value holds the GIL
 PART_BYTES = 16 << 10
 _NULL = Raw(b"null")
+_NO_JSON = {
+    "large": f"the result has more than {VALUE_BYTES_MAX} bytes, or too many values",
+    "bytes": "the result is bytes, which JSON cannot hold",
+    "pickle-only": "the result is a Python object without a JSON form",
+    "invalid": "the result cannot be decoded",
+}
 _may_have_nan = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]").search  #: how NaN and infinities begin in msgpack
 
 
@@ -87,6 +93,42 @@ async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
             line = Line(row.row, row.group, index, row.attempt, row.outcome, error, size, *shown)
             part += json.encode(line) + b"\n"
     yield part
+
+
+async def single_result(call: Call, job: JobInfo) -> tuple[Raw | None, str]:
+    """Return the result of a job as JSON, or why it has none although it has succeeded. Raises TiflowError."""
+    if job.state != "succeeded":
+        return None, ""
+    elsewhere = f"read GET /api/v1/jobs/{job.id}/results, or use the Python client"
+    if job.is_map or job.long_running or job.type == "calls":
+        return None, f"the job has a result for each task; {elsewhere}"
+    try:
+        row = await _last_row(call, job)
+    except FailedPrecondition as error:  # the job has expired
+        return None, str(error)
+    if row is None or not row.results:
+        return _NULL, ""
+    value = decode_results(row.results)[0]
+    kind, shown = as_json(value) if isinstance(value, bytes) else await _kept(call, job, row, row.start, value)
+    if kind in ("json", "pickle"):
+        return shown, ""
+    return None, _why_unreadable(kind, value, row, job.id) or f"{_NO_JSON[kind]}; use the Python client"
+
+
+async def _last_row(call: Call, job: JobInfo) -> Ended | None:
+    """Return the newest success of a job's own function. The rows of a workflow's steps may follow it."""
+    for from_row in (max(0, job.result_rows - 1), 0):
+        found = None
+        async with aclosing(call.master.stream(api.WatchJob(job.id, job.uid, from_row), call.by)) as updates:
+            async for update in updates:
+                if update.job.revision != job.revision and not update.job.ended:
+                    raise Unavailable(f"job {job.id} runs again; repeat the request")
+                for row in update.rows:
+                    if row.outcome == "succeeded" and (row.group == MASTER_GROUP or not job.durable):
+                        found = row
+        if found is not None:
+            return found
+    return None
 
 
 def _why_unreadable(type: str, result: Result, row: Ended, job_id: str) -> str:

@@ -214,7 +214,7 @@ class RestRoute(Struct, frozen=True):
             raise InvalidArgument(f"consistency = {wanted[:40]!r}: must be strong, available or stale")
         master.allow_stale(is_stale := wanted == "stale" or (wanted == "available" and is_leader))
         query = _query(request, self.query, self.ignored)
-        body = _json_object(await read_body(request, BODY_BYTES_MAX))
+        body = json_object(await read_body(request, BODY_BYTES_MAX))
         for name in self.ignored:
             body.pop(name, None)
         return Call(
@@ -317,13 +317,13 @@ def _choices(kind: Any, path: str) -> list[str]:
     return [choice for one in inner for choice in _choices(one, path)]
 
 
-def _json_object(data: bytes) -> dict[str, Any]:
+def json_object(data: bytes, name: str = "body") -> dict[str, Any]:
     if has_too_many_values(data):
-        raise TooLarge(f"body: must have at most {BODY_VALUES_MAX} values; use `tiflow job run` for larger jobs")
+        raise TooLarge(f"{name}: must have at most {BODY_VALUES_MAX} values; use `tiflow job run` for larger jobs")
     try:
         return json.decode(data, type=dict[str, Any]) if data else {}
     except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"body: must be a JSON object ({error})") from None
+        raise InvalidArgument(f"{name}: must be a JSON object ({error})") from None
 
 
 def _query(request: Request, kind: type[Struct], ignored: tuple[str, ...]) -> Any:

@@ -10,7 +10,7 @@ from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.views.steps import StepInfo, job_steps
-from tiflow.web.engine import Job
+from tiflow.web.engine import Job, job_view
 from tiflow.web.jobs import start
 from tiflow.web.route import Call, Empty, Paging, Parameters
 
@@ -42,7 +42,9 @@ class Steps(Struct, frozen=True):
 async def start_job(call: Call) -> Job:
     name, body = call.path["name"], call.body
     items = (_encode("args and kwargs", [{"args": body.args, "kwargs": body.kwargs}]),)
-    return await start(call, body.id, lambda id, token, now_ms: api.StartJob(name, id, items, token, now_ms))
+    return job_view(
+        await start(call, body.id, lambda id, token, now_ms: api.StartJob(name, id, items, token, now_ms))
+    )
 
 
 async def send_signal(call: Call) -> Empty:

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
+from grpc_reflection.v1alpha import reflection_pb2
 from msgspec.structs import fields, replace
 
 import tiflow
@@ -27,10 +28,12 @@ from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
 from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.v1 import tiflow_pb2 as public
 
 pytestmark = pytest.mark.tier(1)
 
 SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.services_by_name["Sessions"]
+SERVICES += (*public.DESCRIPTOR.services_by_name.values(), *reflection_pb2.DESCRIPTOR.services_by_name.values())
 PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
     f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
 }
@@ -39,6 +42,7 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
+    "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|CloseGroups|CancelTasks|RenewClient"
     "|WatchCalls|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",

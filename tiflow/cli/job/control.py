@@ -113,16 +113,16 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
     Examples:
       tiflow job retry nightly
       tiflow job retry nightly --task convert/3 --task convert/7 --wait
-      tiflow job retry --all --since 2h
+      tiflow job retry --all --function shop/send_invoice --since 2h
       tiflow job retry mirror --task worker-3
     """
     for task in tasks:
         group = task.of(group).group
-    selection, retried = select(RETRY, **options), []
+    selection, retried, client = select(RETRY, **options), [], connect()
 
     def change(job: Job[Any]) -> JobInfo:
         info = job.retry(group=group, tasks=[task.index for task in tasks])
-        retried.append(connect().job(info.id, uid=info.uid))
+        retried.append(client.job(info.id, uid=info.uid))
         return info
 
     if not waits:

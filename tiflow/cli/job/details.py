@@ -77,6 +77,7 @@ def _show_job(info: JobDetails) -> None:
         ("id", info.id),
         ("state", info.state),
         ("type", info.type),
+        ("function", info.function),
         ("parent", info.parent),
         ("project", info.project if info.project != "default" else ""),
         ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),

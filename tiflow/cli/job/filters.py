@@ -46,6 +46,9 @@ _OPTIONS = (
         "-l", "--label", multiple=True, metavar="KEY=VALUE", help="Only jobs with this label; may be repeated."
     ),
     click.option(
+        "--function", metavar="NAME", callback=_not_empty, help="Only calls of this function: app/f, module:f or f."
+    ),
+    click.option(
         "--schedule", type=SCHEDULE, metavar="NAME", callback=_not_empty, help="Only runs of this schedule."
     ),
     click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
@@ -76,6 +79,7 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
         "project": () if ALL_PROJECTS in filters["project"] else filters["project"] or default_project(filters),
         "type": filters["type"],
         "labels": labels,
+        "function": filters["function"] or "",
         "schedule": filters["schedule"] or "",
         "search": filters["search"] or "",
         "submitted_after_ms": _time_ms(filters["since"], "--since"),

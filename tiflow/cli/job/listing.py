@@ -1,7 +1,7 @@
 """`tiflow job list`."""
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -44,6 +44,7 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
     \b
     Examples:
       tiflow job list --state failed --since 12h
+      tiflow job list --function shop/send_invoice --state failed
       tiflow job list --search nightly --sort took --limit 5
       tiflow job list --label team=search -o wide
     """
@@ -68,12 +69,13 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
         note(f"{len(jobs):,} of {len(found):,} jobs; --limit 0 shows all")
 
 
-def print_jobs(jobs: Iterable[JobInfo], *, with_project: bool = False) -> None:
+def print_jobs(jobs: Sequence[JobInfo], *, with_project: bool = False) -> None:
     columns: dict[str, Callable[[JobInfo], object]] = {
         "ID": lambda job: job.id,
         "UID": lambda job: job.uid,
         "PROJECT": lambda job: job.project or "-",
         "TYPE": lambda job: job.type,
+        "FUNCTION": lambda job: job.function or "-",
         "STATE": lambda job: job.state,
         "PROGRESS": _progress,
         "FAILED": lambda job: job.failed,
@@ -86,6 +88,8 @@ def print_jobs(jobs: Iterable[JobInfo], *, with_project: bool = False) -> None:
         "WAITS FOR": _waits_for,
     }
     wide = {"UID", "TYPE", "STARTED", "ENDED", "LABELS"} | (set() if with_project else {"PROJECT"})
+    if not any(job.function for job in jobs):
+        wide.add("FUNCTION")
     print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
 
 

@@ -11,16 +11,25 @@ import click
 from tiflow.cli.common.command import PROJECT_HINT
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import dry_run_option
-from tiflow.cli.common.output import echo, note, plural, print_data
+from tiflow.cli.common.options import dry_run_option, given
+from tiflow.cli.common.output import echo, note, plural, print_data, print_error
 from tiflow.cli.common.several import for_each
 from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
 from tiflow.cli.job.listing import print_jobs
 from tiflow.client.job import Job
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from tiflow.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    TiflowError,
+    Unauthenticated,
+    Unavailable,
+)
 from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
+AT_ONCE = 48  #: concurrent requests, which share commits; below the limit of the masters for one caller
 TYPED_ABOVE = 100  #: if more tasks are running, their number must be typed
 
 
@@ -42,7 +51,41 @@ class Selection(NamedTuple):
         def change_one(id: str) -> Any:
             return change(connect().job(id, uid=self.uids[id]))
 
+        if len(self.uids) > SHOWN_MAX and all(self.uids.values()):
+            return self._apply_concurrently(change)
         return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
+
+    def _apply_concurrently(self, change: Callable[[Job[Any]], Any]) -> int:
+        """Change many jobs, the oldest first, and print their number instead of a line for each."""
+        from concurrent.futures import ThreadPoolExecutor
+
+        from tiflow.client.display.progress_bar import ProgressBar, hidden
+
+        client, total = connect(), len(self.uids)
+        values, code, outage = [], 0, None
+        threads = ThreadPoolExecutor(AT_ONCE)
+        try:
+            with ProgressBar(quiet=given().quiet) as bar:
+                futures = [threads.submit(change, client.job(id, uid=uid)) for id, uid in reversed(self.uids.items())]
+                for done, future in enumerate(futures, 1):
+                    try:
+                        if not future.cancelled():
+                            values.append(future.result())
+                    except (Unavailable, OutcomeUnknown, Unauthenticated) as error:  # all jobs would meet it
+                        outage = outage or error
+                        threads.shutdown(wait=False, cancel_futures=True)
+                    except TiflowError as error:
+                        with hidden():
+                            print_error(error)
+                        code = code or error.exit_code
+                    bar.show(done, total, f"{done:,} of {total:,} jobs")
+        finally:
+            threads.shutdown(cancel_futures=True)
+        if not print_data(values):
+            echo(f"changed {len(values):,} of {plural(total, 'job')}")
+        if outage is not None:
+            raise type(outage)(f"{outage}; repeat the command for the other jobs")
+        return code
 
 
 def selection_options(function: F) -> F:

@@ -17,7 +17,7 @@ from tiflow.master.views.tasks import LIST_MAX
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
-from tiflow.sched.query.tasks import job_type
+from tiflow.sched.query.tasks import job_function, job_type
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JOB_TERMINAL
 from tiflow.views.job_filter import STATES, JobFilter
@@ -117,11 +117,14 @@ class _Search:
         job = self._state.job_of(uid)
         if job is None or self._state.summary.states[uid] not in self._states:
             return None
-        matches = self._matches(job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms)
+        matches = self._matches(
+            job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms, job_function(job)
+        )
         return job_info(self._state, job) if matches else None
 
     def _archived(self, row: JobRow) -> JobInfo | None:
         if row.uid in self._state.job_ids or row.uid in self._state.deleted:
             return self._current(row.uid)
         job = archived_info(row)
-        return job if self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms) else None
+        matches = self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms, job.function)
+        return job if matches else None

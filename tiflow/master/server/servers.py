@@ -17,6 +17,7 @@ from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.context import Context
 from tiflow.master.server.grpc_server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.server.metrics import Monitoring
+from tiflow.master.server.public import PublicServer
 from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import Relay
 from tiflow.master.sessions.message_limits import session_handler
@@ -53,6 +54,7 @@ class Servers:
             options=[*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", self._budget.grpc)]
         )
         server.add_generic_rpc_handlers((ClientServer(self._requests, gate, counts),))
+        server.add_generic_rpc_handlers((PublicServer(self._requests, gate, self._monitoring),))
         guarded = GuardedServer(server, gate.admit)
         context.raft.add_to_server(guarded)
         relay = Relay(self._config.name, context.raft, context.channels)

@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 from tiflow.errors import NotFound
 from tiflow.master.sessions.session import Session
 from tiflow.meta.records import JobRow
-from tiflow.sched.query.tasks import Tasks, job_type, task_states
+from tiflow.sched.query.tasks import Tasks, job_function, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of
 from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState, ResultRow, job_state
 from tiflow.sched.state.tables import Tables
@@ -52,6 +52,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         labels=job.spec.labels,
         result_rows=job.result_rows,
         is_map=job.spec.is_map,
+        function=job_function(job),
     )
 
 

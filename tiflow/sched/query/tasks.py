@@ -11,7 +11,7 @@ from tiflow.sched.state import bitsets, model
 from tiflow.sched.state.bitsets import runs
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Group, Job, JobState, Progress, ResultRow, Retry, TaskState
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.model import Command, Framework, Millis
+from tiflow.spec.model import Command, Framework, Millis, Python
 
 ROWS_SEARCHED_MAX = 10_000  #: result rows that `newest_rows` reads, which takes some milliseconds
 
@@ -46,6 +46,16 @@ def job_type(job: Job) -> str:
     if job.spec.open:
         return "workflow" if job.spec.durable else "calls"
     return "command" if isinstance(work, Command) else "python"
+
+
+def job_function(job: Job) -> str:
+    """Return `JobInfo.function`."""
+    if job.spec.is_pool or len(job.spec.groups) != 1:
+        return ""
+    work = job.spec.groups[0].work
+    if not isinstance(work, Python):
+        return ""
+    return work.function
 
 
 def task_state(state: Tables, job: Job, group: str, index: int) -> tuple[TaskState, int, str | None]:

@@ -23,8 +23,9 @@ const STATES = new Map(
 );
 const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };
 
-function useJobs({ state, page, q, project, type, label, schedule, since, until }) {
-  const filters = { q, project, type, label, schedule, submitted_after_ms: since, submitted_before_ms: until };
+function useJobs({ state, page, q, project, type, label, schedule, since, until, ...more }) {
+  const times = { submitted_after_ms: since, submitted_before_ms: until };
+  const filters = { q, project, type, label, schedule, function: more.function, ...times };
   const path = withQuery("jobs", { ...filters, state: STATES.get(state), page_size: ROWS });
   const showsNewest = !page && !Object.values(filters).some(Boolean);
   return useData(withQuery(path, { page_token: page }), {
@@ -61,7 +62,7 @@ const ScheduleFilter = ({ name }) =>
 
 function Filters({ query, list }) {
   const projects = useData("projects").data?.projects.map((one) => [one.name]) ?? [];
-  const isFiltered = ["q", "label", "project", "type", "since", "schedule"].some((name) => query[name]);
+  const isFiltered = ["q", "function", "label", "project", "type", "since", "schedule"].some((name) => query[name]);
   // the counts are of all jobs, so they do not apply to a filtered list; those of projects lack the ended jobs
   const hasCounts = list && !isFiltered && !caller.value?.projects.length;
   const count = (states) => (hasCounts ? sum(states, (state) => list.counts[state]) : null);
@@ -76,6 +77,7 @@ function Filters({ query, list }) {
   return html`<div class="toolbar"><${Chips} name="state" label="State" options=${chips} /></div>
     <div class="toolbar">
       <${Field} name="q" label="Filter by id" />
+      <${Field} name="function" label="Function" />
       <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
       <${Select} name="project" label="Project" options=${[["", "Any project"], ...projects]} />
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
@@ -97,6 +99,9 @@ const SelectionBar = ({ jobs, query }) =>
     <a class="button" href=${here(noSelection(query))}>Clear</a>
   </div>`;
 
+const functionLink = ({ function: name }) =>
+  name && html`<a href=${here({ function: name, page: "" })} title=${name}>${name}</a>`;
+const FUNCTION_COLUMN = ["Function", "w5 wide", functionLink];
 const reasonCell = (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job)}</span>`;
 const describeCount = ({ jobs, total }) =>
   total > jobs.length ? `${jobs.length} of ${plural(total, "job")}` : plural(jobs.length, "job");
@@ -119,7 +124,9 @@ function List({ query, list }) {
   const boxes = [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])];
   const columns = [
     ...(hasRole("submitter") ? [boxes] : []),
-    ...JOB_COLUMNS.slice(0, 3),
+    ...JOB_COLUMNS.slice(0, 1),
+    ...(list.jobs.some((job) => job.function) ? [FUNCTION_COLUMN] : []),
+    ...JOB_COLUMNS.slice(1, 3),
     ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
     ["Waits for", "w5 muted wide wrap small", reasonCell],
     ...JOB_COLUMNS.slice(3),
