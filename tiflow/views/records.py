@@ -134,7 +134,7 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: paused, dependency, quota (of slots), concurrency, room, backoff, secret, step (of a workflow) or job-master,
+    #: paused, dependency, quota (of slots), limit, room, backoff, secret, step (of a workflow) or job-master,
     #: if `held` is set; otherwise executors if none can run a task now, or placement if tasks are about to be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks

@@ -183,17 +183,6 @@ def test_the_explanation_for_tasks_behind_long_ones_is_that_there_is_no_free_slo
     assert (reason.candidates, reason.summary) == (0, "g: 60 of 60 tasks wait: 1 of 1 have no free slot")
 
 
-def test_the_explanation_names_the_concurrency_that_holds_tasks_back(cluster):
-    job = cluster.submit(count=5, concurrency=2)
-    cluster.register(slots=9)
-    cluster.schedule()
-
-    (reason,) = explain(cluster.state, job.uid, cluster.now_ms, {"uid-e": 9})
-
-    assert reason.cause == "concurrency"
-    assert reason.summary == "g: 3 of 5 tasks wait: concurrency = 2 lets no more of them run at the same time"
-
-
 def test_placed_tasks_count_towards_the_target(cluster):
     job = cluster.submit(count=100)
     cluster.place(job, cluster.register("a", slots=4), 0, 3)

@@ -146,7 +146,7 @@ class JobService:
         if isinstance(job, Job):
             leader.pool_leases.begin(job)
         spec = command.spec
-        if self._context.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
+        if self._context.state.has_waiting() or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
         return await self.submitted_info(job)
 

@@ -167,7 +167,7 @@ def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:
 
 def _is_suspended(state: State, uid: int) -> bool:
     """Whether this is a workflow that needs no executor now. Thousands of them must not hide other jobs."""
-    return uid in state.steps.jobs and uid not in state.waiting and uid not in state.of_job
+    return uid in state.steps.jobs and not state.queued_groups(uid) and uid not in state.of_job
 
 
 def _progress_ms(state: State, job: JobInfo) -> int:

@@ -51,7 +51,7 @@ class PoolService:
             job = (await asyncio.gather(*map(self._proposer.propose, commands)))[-1]
         leader.pool_leases.renew(uid)
         kept = self._remove_data(leader, uid, request.drop)
-        if self._context.state.waiting:
+        if self._context.state.has_waiting():
             leader.wake()
         info = self._pool_info(job, kept)
         if all(group.packages is None for group in request.groups):

@@ -162,7 +162,8 @@ class Waits:
             elif not _has_unfinished_tasks(state, wait.job_uid):
                 wait.idle_s = now_s
             elif now_s >= wait.idle_s + BLOCK_DELAY_S and not block(placement, wait.index):
-                wait.refused = wait.job_uid in state.waiting  # a job whose tasks have all been placed will end anyway
+                # a job whose tasks have all been placed will end anyway
+                wait.refused = bool(state.queued_groups(wait.job_uid))
         return [
             BlockTasks(id, tuple(sorted(tasks)), id in stalled)
             for id, tasks in sorted(wanted.items())
@@ -175,4 +176,6 @@ def _has_unfinished_tasks(state: State, uid: int) -> bool:
     job = state.job_of(uid)
     if job is None or job.ended_at_ms:
         return False
-    return not job.spec.open or job.spec.durable or job.paused or uid in state.of_job or uid in state.waiting
+    return bool(
+        not job.spec.open or job.spec.durable or job.paused or uid in state.of_job or state.queued_groups(uid)
+    )

@@ -28,8 +28,9 @@ from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.sched.apply.tasks import reusable_slots
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.locality import Holders
-from tiflow.sched.plan.planner import Avoided, first_places, plan
+from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.state.commands import PlaceTasks, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import room_max
@@ -112,14 +113,22 @@ class Placer:
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
-        tasks = tasks_for_sample(state) if self._is_large else 0
+        tasks = tasks_for_sample(state) if self._is_large and not self._scans.limits.open else 0
         keys, holders, avoided = self._dispatcher.keys, self.holders, self._avoided()
         if tasks and (
             sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
         ):
             share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
             if places := plan(
-                state, now_ms, sample, share, self._backlog, keys=keys, holders=holders, avoided=avoided
+                state,
+                now_ms,
+                sample,
+                share,
+                self._backlog,
+                keys=keys,
+                holders=holders,
+                avoided=avoided,
+                with_limits=False,
             ):
                 return PlaceTasks(tuple(places))
         began_s = monotonic()
@@ -145,9 +154,17 @@ class Placer:
             now_ms = self._proposer.now_ms()
         async with self._lock:
             self._dispatcher.revoke(now_ms)
-            if not self._machine.state.waiting or self._is_paused():
+            if self._is_paused():
                 return False
+            state, limits = self._machine.state, self._scans.limits
+            limits.update(state, now_ms)
+            if not (state.waiting or limits.open):
+                return limits.is_behind
             return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._scans.cut
+
+    def next_start_ms(self) -> int | None:
+        """Return the log time at which a rate next allows a waiting task to start; None: there is no such time."""
+        return None if self._is_paused() else self._scans.limits.next_ms()
 
     async def revoke(self) -> None:
         """Tell executors which tasks to stop, without placing others."""
@@ -160,7 +177,9 @@ class Placer:
         try:
             command = self._plan(now_ms)
         except Exception:
-            broken = {uid: error for uid in self._machine.state.waiting if (error := self._planning_error(uid))}
+            state = self._machine.state
+            queued = {*state.waiting, *(uid for uid, _ in state.limit_index.queued)}
+            broken = {uid: error for uid in sorted(queued) if (error := self._planning_error(uid))}
             if not broken:
                 raise
             for uid, error in broken.items():

@@ -22,7 +22,8 @@ from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.term import Term
 from tiflow.sched.apply.admission import BOUNDS
-from tiflow.sched.plan.duties import due, due_timers, due_wakes, next_due_ms
+from tiflow.sched.plan.deadlocks import deadlock_victim
+from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms
 from tiflow.sched.state.bounds import Bounds
 from tiflow.sched.state.commands import (
     FORMAT,
@@ -38,6 +39,7 @@ from tiflow.sched.state.commit import State
 WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
 WAKE_EVERY_S = 0.5  #: interval at which the needs of the jobs that wait for room are checked, in seconds
+LIMITS_EVERY_S = 2.0  #: interval at which limits are checked for idle keys and for deadlocks, in seconds
 MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their states, in seconds
 
 log = structlog.get_logger()
@@ -63,6 +65,7 @@ class SchedulingLoop:
         self._dispatcher = dispatcher
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._wake_s = 0.0
+        self._limits_s = 0.0
         self._bounds = bounds_of(term.config)
 
     async def run(self) -> NoReturn:
@@ -98,6 +101,7 @@ class SchedulingLoop:
                 await self._proposer.propose_internal(timers)
             await self._set_bounds(state)
             await self._wake_jobs(loop.time())
+            await self._tend_limits(loop.time())
             await self._mark_state(loop.time())
             self._dispatcher.send_ended_jobs()
             self._dispatcher.send_access()
@@ -119,6 +123,17 @@ class SchedulingLoop:
             if command := due_wakes(self._machine.state):
                 await self._proposer.propose_internal(command)
 
+    async def _tend_limits(self, now_s: float) -> None:
+        if not self._machine.state.limits or now_s < self._limits_s:
+            return
+        self._limits_s = now_s + LIMITS_EVERY_S
+        if failure := deadlock_victim(self._machine.state):
+            await self._propose_duty(failure)
+            self._limits_s = now_s  # there may be further deadlocks
+        sweep = due_sweep(self._machine.state, self._proposer.now_ms())
+        if sweep is not None and await self._proposer.propose_internal(sweep):
+            self._limits_s = now_s
+
     async def _mark_state(self, now_s: float) -> None:
         """Mark the log so that the masters compare their states, if anything has changed."""
         marks, revision = self._machine.state.marks, self._machine.state.revision
@@ -136,8 +151,8 @@ class SchedulingLoop:
         leases_s = (self._leases.table.next_s(), self._pool_leases.next_s())
         waits += [lease_s - loop.time() for lease_s in leases_s if lease_s is not None]
         now_ms = self._proposer.now_ms()
-        if (due_ms := next_due_ms(self._machine.state, now_ms)) is not None:
-            waits.append((due_ms - now_ms) / 1_000)
+        times_ms = (next_due_ms(self._machine.state, now_ms), self._placer.next_start_ms())
+        waits += [(at_ms - now_ms) / 1_000 for at_ms in times_ms if at_ms is not None]
         if (fire_ms := self._schedules.next_in_ms()) is not None:
             waits.append(fire_ms / 1_000)
         if (timers := self._machine.state.steps.timers) and self._term.clocks.is_trusted():

@@ -137,7 +137,7 @@ class StepRequests:
             await self._proposer.propose_internal(self._command(placement, call.index, request))
             self._waits.end_stall(placement.id, call.index)
             state = self._machine.state
-            if state.waiting or state.closing or (request.begin and request.begin[0].wait_ms):
+            if state.has_waiting() or state.closing or (request.begin and request.begin[0].wait_ms):
                 self._term.wake()
         if placement.group != MASTER_GROUP:
             return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)

@@ -57,7 +57,8 @@ def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
     jobs = {name.value: 0 for name in JobState} | state.job_counts()
     page.gauge("tiflow_jobs", "Jobs, including archived ones", jobs, "state")
     page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.archived_jobs.counts.values()))
-    page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", len(state.waiting))
+    queued = len(state.waiting) + len(state.limit_index.queued)  # nearly all jobs with limits queue one group
+    page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", queued)
     late_ms = max(0, wall_ms - state.fires[0][0]) if state.fires else 0
     page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
 

@@ -1,7 +1,8 @@
 """Samples why tasks wait. The planner never visits executors that do not fit, so it cannot count its refusals."""
 
 import random
-from itertools import islice
+from itertools import chain, islice
+from operator import itemgetter
 from typing import Final
 
 from tiflow.daemon.pacing import in_slices
@@ -13,19 +14,18 @@ INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 20  #: groups of a job that are examined
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
-    *("quota", "concurrency", "secret", "backoff", "none"),
+    *("quota", "limit", "secret", "backoff", "none"),
 )
 
 
 async def sample_refusal(state: State, placer: Placer) -> str | None:
     """Return why the tasks of a random queued job wait: one of FILTERS. None: no job is queued."""
-    if not state.waiting:
+    if not state.has_waiting():
         return None
-    uid = next(islice(state.waiting, random.randrange(len(state.waiting)), None))
+    uids = chain(state.waiting, map(itemgetter(0), state.limit_index.queued))
+    uid = next(islice(uids, random.randrange(len(state.waiting) + len(state.limit_index.queued)), None))
     async for explanation in in_slices(islice(placer.explain(uid), GROUPS_MAX)):
-        if uid not in state.waiting:
-            break
-        if explanation.group in state.waiting[uid]:
+        if explanation.group in state.queued_groups(uid):
             return _filter_of(explanation)
     return None
 
@@ -33,7 +33,7 @@ async def sample_refusal(state: State, placer: Placer) -> str | None:
 def _filter_of(explanation: Explanation) -> str:
     if explanation.cause == "room":
         return "quota"
-    if explanation.cause in ("secret", "quota", "concurrency"):
+    if explanation.cause in ("secret", "quota", "limit"):
         return explanation.cause
     if explanation.held:
         return "backoff"

@@ -183,12 +183,14 @@ def record_starts(draft: Draft, buckets: tuple[Bucket, ...], count: int) -> None
         draft.starts[bucket] = Starts(bucket, old.times_ms[first:] + (steady_ms,) * count)
 
 
-def sweep_limits(draft: Draft, _command: SweepLimits) -> None:
+def sweep_limits(draft: Draft, _command: SweepLimits) -> bool:
+    """Return whether more may be left to delete."""
     state = draft.state
     for bucket in islice(idle_buckets(state, state.now_ms), SWEPT_MAX):
         draft.starts[bucket] = None
     for id in islice(unused_limits(state, state.now_ms), SWEPT_MAX):
         draft.limits[id] = None
+    return SWEPT_MAX in (len(draft.starts), len(draft.limits))
 
 
 def idle_buckets(state: Tables, now_ms: Millis) -> Iterator[Bucket]:

@@ -8,12 +8,14 @@ weight (`shares`), and uses these modules:
 - `candidates` finds the executors that suit a group of tasks, and spreads the tasks over them.
 - `locality` prefers the executors that already have the data of a task.
 - `lost_tasks` keeps tasks away from the executors on which they were lost.
+- `limit_queues` orders the tasks that wait for limits, and `limited_tasks` places those that may start.
 - `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
 
 The other modules answer related questions:
 
 - `explain`: why do the tasks of this job wait? It uses the same conditions as `candidates`.
 - `duties`: which commands are due, for example because a deadline has passed, and when is the next one due?
+- `deadlocks`: which workflows hold limits and wait for each other?
 - `rebalance`: which workers of long-running jobs should move to another executor?
 - `scaling`: how many executors does the waiting work need?
 """

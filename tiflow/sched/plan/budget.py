@@ -10,6 +10,8 @@ from collections.abc import Container, Iterator
 
 from msgspec import Struct
 
+from tiflow.sched.plan.limit_queues import STEPS_MAX as LIMIT_STEPS_MAX
+from tiflow.sched.plan.limit_queues import LimitQueues
 from tiflow.sched.plan.parking import Parking
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.tables import QueueKey
@@ -42,15 +44,19 @@ class Scan(Struct):
 
 
 class ScanBudget:
-    """The parked jobs, and the positions at which the next plan continues. The caller keeps the object between plans.
+    """The parked jobs, the tasks that wait for limits, and the positions at which the next plan continues. The caller
+    keeps the object between plans.
 
     Attributes:
         cut: Whether there are jobs that the last plans did not reach: plan again, even if nothing was placed.
     """
 
-    def __init__(self, cost_max: int = EVALUATIONS_MAX * PARKED_PER_EVALUATION) -> None:
+    def __init__(
+        self, cost_max: int = EVALUATIONS_MAX * PARKED_PER_EVALUATION, limit_steps: int = LIMIT_STEPS_MAX
+    ) -> None:
         self.cut = False
         self.parking = Parking()
+        self.limits = LimitQueues(limit_steps)
         self._cost_max = cost_max
         self._unfinished = 0  #: successive unfinished plans
         self._positions: dict[QueueKey, int] = {}  #: uid of the job to continue with
@@ -71,7 +77,7 @@ class ScanBudget:
     def end_plan(self, *, finished: bool) -> None:
         """End a plan. `finished`: all regular expressions were evaluated."""
         self._unfinished = 0 if finished else self._unfinished + 1
-        self.cut = self.cut or 0 < self._unfinished <= UNFINISHED_MAX
+        self.cut = self.cut or self.limits.is_behind or 0 < self._unfinished <= UNFINISHED_MAX
 
     def end(self, scan: Scan) -> None:
         """End the scan of a queue, and store where to continue."""

@@ -142,11 +142,13 @@ def rooms(state: State, targets: Mapping[str, int], ending: Mapping[str, int]) -
     return found
 
 
-def no_backlog_for_members(state: State, depth: Depth) -> Depth:
-    """Return `depth` with 0 for framework jobs, because their members run for a long time."""
-    if not state.framework:
+def allowed_depth(state: State, depth: Depth) -> Depth:
+    """Return `depth` with 0 for framework jobs, because their members run for a long time, and for groups with
+    limits, which must start at once."""
+    limited = state.limit_index.groups
+    if not (state.framework or limited):
         return depth
-    return lambda uid, group: 0 if uid in state.framework else depth(uid, group)
+    return lambda uid, group: 0 if uid in state.framework or (uid, group) in limited else depth(uid, group)
 
 
 def hold_slots(state: State, rooms: Iterable[Room], depth: Depth) -> None:

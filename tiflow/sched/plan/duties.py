@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from msgspec.structs import astuple
 
+from tiflow.sched.apply.limits import idle_buckets, unused_limits
 from tiflow.sched.state.commands import (
     AnyCommand,
     CancelJob,
@@ -15,6 +16,7 @@ from tiflow.sched.state.commands import (
     EndTimers,
     ExpireExecutor,
     ExpireJob,
+    SweepLimits,
     WakeJobs,
 )
 from tiflow.sched.state.commit import State
@@ -28,6 +30,7 @@ T = TypeVar("T", Millis, tuple[Millis, int])
 ORPHANS_AT_ONCE = 100
 TIMERS_AT_ONCE = 200
 NEEDS_AT_ONCE = 100  #: per project
+IDLE_MS_MAX = 10_000  #: longest time without a log entry while the state has starts of limits
 
 
 def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Iterable[int] = ()) -> list[AnyCommand]:
@@ -77,6 +80,15 @@ def due_wakes(state: State) -> WakeJobs | None:
                 taken = both
                 woken.append(uid)
     return WakeJobs(tuple(woken)) if woken else None
+
+
+def due_sweep(state: State, now_ms: Millis) -> SweepLimits | None:
+    """Return the command that forgets idle keys and unused limits; None: there are none. It is also due in an idle
+    cluster with recent starts, because for rates a new leader counts only the time that the log has recorded."""
+    is_idle = bool(state.starts) and now_ms - state.now_ms >= IDLE_MS_MAX
+    if is_idle or any(idle_buckets(state, now_ms)) or any(unused_limits(state, now_ms)):
+        return SweepLimits()
+    return None
 
 
 def recalled(state: State, now_ms: Millis) -> dict[str, tuple[int, ...]]:

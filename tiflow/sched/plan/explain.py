@@ -13,21 +13,24 @@ from tiflow.base.values import show_duration
 from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input, why_not
 from tiflow.sched.apply.jobs import start_job
+from tiflow.sched.apply.limits import describe_bucket, use_limits
 from tiflow.sched.apply.tasks import fresh_runs
 from tiflow.sched.plan.candidates import (
     Candidates,
     Demand,
     Depth,
+    allowed_depth,
     hold_slots,
-    no_backlog_for_members,
     workers_by_kind,
 )
 from tiflow.sched.plan.candidates import rooms as usable_rooms
+from tiflow.sched.plan.limit_queues import startable
 from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.state.commands import SubmitJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import APART_MS, Executor, Group, Job
+from tiflow.sched.state.grants import Grants
+from tiflow.sched.state.model import APART_MS, Bucket, Executor, Group, Job
 from tiflow.sched.state.quota import Level, shortage, why_held_back, why_stopped
 from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
 from tiflow.spec.model import Millis, Selector
@@ -107,7 +110,7 @@ def _explain_placing(
     job = state.jobs[state.job_ids[uid]]
     alive = [state.executors[one] for one in state.names.values()]
     rooms = {executor.uid: Room.of(state, executor, targets.get(executor.uid, _ALL)) for executor in alive}
-    depth = no_backlog_for_members(state, depth)
+    depth = allowed_depth(state, depth)
     if any(depth(uid, group.name) for group in groups):
         hold_slots(state, rooms.values(), depth)
     workers = workers_by_kind(state, job)
@@ -124,7 +127,10 @@ def with_job(state: State, command: SubmitJob) -> State:
     """Return a state with the executors and projects of this one, and only the new job. Raises Rejected."""
     draft, scratch = Draft(state), State()
     start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms, key="")
+    use_limits(draft)
     scratch.commit(draft)
+    scratch.limits = state.limits | scratch.limits
+    scratch.limit_index.usage = state.limit_index.usage
     for table in (
         "access",
         "executors",
@@ -137,6 +143,8 @@ def with_job(state: State, command: SubmitJob) -> State:
         "projects",
         "usage",
         "memory_bytes",
+        "starts",
+        "skipped_ms",
     ):
         setattr(scratch, table, getattr(state, table))
     return scratch
@@ -249,10 +257,10 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     if 0 < project.slots_max <= state.usage_of(project.name).running:
         text = f"project {project.name} has reached its quota of {project.slots_max} slots"
         return _Obstacle("quota", text, f"project quota ({project.slots_max} slots)")
-    most = state.spec_of(group).concurrency
-    if 0 < most <= group.running:
-        text = f"concurrency = {most} lets no more of them run at the same time"
-        return _Obstacle("concurrency", text, f"a running task to end (concurrency = {most})")
+    if (group.uid, group.name) in state.limit_index.queued:
+        count, full = startable(state, group, Grants(state, now_ms), now_ms)
+        if full is not None and not count:
+            return _limit_obstacle(state, full, now_ms)
     if not group.fresh:
         retries = state.retries.get((group.uid, group.name), {})
         wait_ms = min((row.due_at_ms for row in retries.values()), default=0) - now_ms
@@ -262,6 +270,20 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     if text := missing_secret(state, job, group, keys):
         return _Obstacle("secret", text)
     return None
+
+
+def _limit_obstacle(state: State, bucket: Bucket, now_ms: Millis) -> _Obstacle:
+    limit, grants = state.limits[bucket[0]], Grants(state, now_ms)
+    name = describe_bucket(limit, bucket[1])
+    if limit.paused:
+        text = f"limit {limit.name} is paused"
+    elif 0 < limit.concurrency <= grants.held(bucket):
+        text = f"{name}: {grants.held(bucket)} running, and its concurrency is {limit.concurrency}"
+    else:
+        text = f"{name}: its rate of {limit.rate} is used up"
+        if (at_ms := grants.next_start_ms(bucket)) is not None:
+            text += f"; the next start is allowed in {show_duration(at_ms - now_ms)}"
+    return _Obstacle("limit", text, f"{name} (paused)" if limit.paused else name)
 
 
 def _awaits_step(state: State, group: Group) -> bool:

@@ -36,9 +36,13 @@ class LostTasks:
             retry = self._state.retries[key][index]
             if retry.due_at_ms <= self._now_ms and retry.apart(self._now_ms):
                 found.setdefault(retry.lost_on, []).append(retry)
-        for lost_on, retries in found.items():
-            avoided = lost_on if self._has_another(demand.constraint, lost_on) else ()
-            yield demand.for_lost_tasks(avoided, self._with_suspects if retries[0].suspect else None), retries
+        for retries in found.values():
+            yield self.demand_of(retries[0], demand), retries
+
+    def demand_of(self, retry: Retry, demand: Demand) -> Demand:
+        """Return the demand of lost tasks, given that of their group."""
+        avoided = retry.lost_on if self._has_another(demand.constraint, retry.lost_on) else ()
+        return demand.for_lost_tasks(avoided, self._with_suspects if retry.suspect else None)
 
     @cached_property
     def _with_suspects(self) -> dict[str, None]:

@@ -13,6 +13,9 @@ A task that may run long (it is slow, or was never measured) is not placed in a 
 backlogs of short tasks are refilled by each plan, so there might never be one. So while a job with such tasks has
 less than its share of slots, executors with the missing number of slots get no backlog from jobs of the same or a
 lower priority; their slots become free after about 100 ms. No backlog is placed behind a long task, either.
+
+Tasks with limits are not in the queues of jobs; see `limited_tasks`. Those that their limits allow to start share the
+slots of their priority and project evenly with all other tasks.
 """
 
 from bisect import bisect_right
@@ -34,11 +37,12 @@ from tiflow.sched.plan.candidates import (
     Constraint,
     Demand,
     Depth,
+    allowed_depth,
     hold_slots,
-    no_backlog_for_members,
     rooms,
     workers_by_kind,
 )
+from tiflow.sched.plan.limited_tasks import Avoided, LimitedTasks
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, no_holders, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.parking import PlanParking, rotated
@@ -56,8 +60,6 @@ SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
 NOTHING_ENDS: Mapping[str, int] = {}
 
-Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str, ...]]
-
 
 def plan(
     state: State,
@@ -70,6 +72,8 @@ def plan(
     keys: Container[str] | None = None,
     holders: Holders = no_holders,
     avoided: Avoided | None = None,
+    *,
+    with_limits: bool = True,
 ) -> list[Place]:
     """Return the places of all tasks that can be placed now.
 
@@ -92,9 +96,12 @@ def plan(
         keys: See `missing_secret`.
         holders: Where the data of tasks is.
         avoided: By group or by project: uids of executors that get none of its tasks.
+        with_limits: False leaves out the tasks with limits, which are expensive to order without `scans`.
     """
-    depth = no_backlog_for_members(state, depth)
+    depth = allowed_depth(state, depth)
     planner = _Planner(state, now_ms, targets, budget, depth, scans, ending, keys, holders, avoided or {})
+    if with_limits:
+        planner.add_limited_tasks()
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
@@ -119,10 +126,10 @@ def first_places(
     candidates = Candidates(free, STEPS_MAX)
     for group in groups:
         demand = Demand(state, job, group, 0, {}, long_running=True)
-        if group.held or not group.count or not candidates.fits(demand):
+        if group.held or not group.count or group_spec(job, group).limits or not candidates.fits(demand):
             continue
         runs = _Runs(iter([(0, group.count, 1)]))
-        count, found = runs.available(_room_in(group_spec(job, group), group)), list[Preference]()
+        count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
             count = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
             found = preferences(holders, job.spec.project, attachments, [range(count)])
@@ -153,11 +160,14 @@ class _Planner:
         self._now_ms = now_ms
         self._depth = depth
         self._rooms = rooms(state, targets, ending)
-        self._scans = scans or ScanBudget(cost_max=UNLIMITED)
+        self._scans = scans or ScanBudget(UNLIMITED, UNLIMITED)
         steps = UNLIMITED if scans is None else STEPS_MAX
         self._candidates = Candidates(self._rooms, steps)
         self._parking = PlanParking(self._scans.parking, state, now_ms, keys, self._rooms, steps)
         self._lost = LostTasks(state, now_ms, self._candidates.has_another)
+        self._limited = LimitedTasks(
+            self._scans.limits, state, now_ms, self._candidates, self._lost, keys, holders, avoided
+        )
         self._any_failed_evaluation = False  #: whether an evaluation has led to no placement
         self._left = budget
         self._slots = sum(state.executors[uid].slots for uid in targets if uid in state.executors)
@@ -166,22 +176,34 @@ class _Planner:
         self._taken: dict[str, int] = {}  #: by project: number of tasks in this plan
 
     def places(self) -> list[Place]:
-        return [place for job_tasks in self._by_job.values() for place in job_tasks.places()]
+        others = [place for job_tasks in self._by_job.values() for place in job_tasks.places()]
+        return self._limited.places + others
+
+    def add_limited_tasks(self) -> None:
+        self._scans.limits.update(self._state, self._now_ms)
 
     def fill_slots(self) -> None:
         slots = sum(room.slots for room in self._rooms)
         queues = self._state.queues
-        used = self._used() if any(len(projects) > 1 for projects in queues.values()) else {}
+        limited: dict[int, list[str]] = {}  #: names of projects by priority
+        for priority, name in self._scans.limits.open:
+            limited.setdefault(priority, []).append(name)
+        priorities = sorted({*queues, *limited}, reverse=True)
+        is_shared = any(len({*queues.get(at, ()), *limited.get(at, ())}) > 1 for at in priorities)
+        used = self._used() if is_shared else {}
         cost_max = self._scans.begin(self._state, self._now_ms, self._keys)
         scans = []
-        for priority in sorted(queues, reverse=True):
+        for priority in priorities:
             if slots <= 0:
                 break
-            by_project = {}
-            for name, queue in queues[priority].items():
+            by_project: dict[str, _Source] = {}
+            for name, queue in queues.get(priority, {}).items():
                 scan, count = self._begin_scan((priority, name), queue, slots, cost_max)
                 scans.append(scan)
                 by_project[name] = _ProjectJobs(self._tasks_of, self._jobs_in(scan), count)
+            for name in limited.get(priority, ()):
+                turn = _varying_number(self._state, 2)
+                by_project[name] = _WithLimited(self._limited, (priority, name), by_project.get(name), turn)
             slots -= self._distribute(by_project, used, slots, backlog=False)
         for scan in scans:
             self._scans.end(scan)
@@ -208,7 +230,7 @@ class _Planner:
         for priority in sorted(queues, reverse=True):
             self._reserve(priority)
             room = sum(room.free for room in self._rooms)
-            by_project = {
+            by_project: dict[str, _Source] = {
                 name: _ProjectJobs(self._tasks_of, queue, len(queue)) for name, queue in queues[priority].items()
             }
             self._distribute(by_project, {}, room, backlog=True)
@@ -243,7 +265,7 @@ class _Planner:
             scan.add_cost(cost, self._candidates.tested + self._parking.tested - tested)
 
     def _distribute(
-        self, by_project: "dict[str, _ProjectJobs]", used: dict[str, float], count: int, *, backlog: bool
+        self, by_project: "dict[str, _Source]", used: dict[str, float], count: int, *, backlog: bool
     ) -> int:
         """Distribute `count` tasks over projects, and return the number of placed tasks. If a project cannot use its
         share, the others get the rest."""
@@ -325,6 +347,11 @@ class _Planner:
                 for demand, waiting in job_tasks.slot_demands() if lacks > 0 else ():
                     known = demands.get(demand.constraint, (demand, 0))[1]
                     demands[demand.constraint] = (demand, known + min(lacks, waiting))
+        for at, name in list(self._scans.limits.open):
+            if at >= priority and self._quota(name) > 0:
+                for demand, count in self._limited.slot_demands((at, name), max(1, self._slots // 2)):
+                    known = demands.get(demand.constraint, (demand, 0))[1]
+                    demands[demand.constraint] = (demand, known + count)
         for demand, count in demands.values():
             self._candidates.reserve(demand, count)
 
@@ -365,16 +392,9 @@ class _GroupTasks:
         self.shares: dict[str, tuple[Executor, int]] = {}  #: by executor uid: number of tasks
         self.allocated = 0
         self.demand = demand
-        self.siblings = [self]  #: all parts of the group in this plan; lost tasks are planned apart
-
-    def planned(self) -> int:
-        """Return the number of tasks of the whole group in this plan."""
-        return sum(tasks.allocated for tasks in self.siblings)
 
     def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
         """Allocate room for up to `quota` more tasks. Return their number."""
-        if self.spec.concurrency:
-            quota = min(quota, _room_in(self.spec, self.group) - self.planned())
         if quota <= 0 or (backlog and not self.depth):
             return 0
         if backlog and self.demand.constraint.depth != self.depth:
@@ -426,9 +446,6 @@ class _JobTasks:
             if missing_secret(state, job, group, keys) or why_held_back(state, job):
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
-            if spec.concurrency and _room_in(spec, group) <= 0:
-                continue
-            first = len(self._groups)
             if spec.files is not None and recomputed_input(job, group, state.groups):
                 continue
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
@@ -440,8 +457,6 @@ class _JobTasks:
             self._groups.append(
                 _GroupTasks(spec, group, demand, _waiting_runs(state, group, now_ms), group_depth, size, near)
             )
-            for tasks in self._groups[first:] if spec.concurrency else ():
-                tasks.siblings = self._groups[first:]
         self._running = sum(group.running - group.blocked for group in state.groups_of(job))
         self.depth = max((tasks.depth for tasks in self._groups), default=0)
 
@@ -465,8 +480,6 @@ class _JobTasks:
     def slot_demands(self) -> Iterator[tuple[Demand, int]]:
         """Yield the demands of groups that cannot use a backlog, and how many of their tasks wait for a slot."""
         for tasks in self._groups:
-            if tasks.spec.concurrency and tasks.planned() >= _room_in(tasks.spec, tasks.group):
-                continue
             if not tasks.depth and (left := tasks.runs.available(tasks.allocated + 1) - tasks.allocated):
                 yield tasks.demand, max(left, tasks.group.fresh - tasks.allocated)
 
@@ -474,13 +487,6 @@ class _JobTasks:
         for tasks in self._groups:
             for executor, share in (*tasks.near, *tasks.shares.values()):
                 yield from _places(self._state, tasks.group, executor, tasks.runs, share)
-
-
-def _room_in(spec: GroupSpec, group: Group) -> int:
-    """Return how many more tasks of a group may be placed. Tasks in a backlog count towards its `concurrency`."""
-    if not spec.concurrency:
-        return group.count
-    return min(group.count, spec.concurrency - group.running)
 
 
 def _places(state: State, group: Group, executor: Executor, runs: "_Runs", count: int) -> Iterator[Place]:
@@ -641,3 +647,31 @@ class _ProjectJobs:
         if placed == quota:
             active.append(job_tasks)
         return placed
+
+
+class _WithLimited:
+    """The tasks with limits of a priority and a project, and its other jobs. Each of the two gets half of the slots,
+    and what the other one leaves. `turn` is 1 if the tasks with limits get an odd slot, and otherwise 0."""
+
+    def __init__(self, limited: LimitedTasks, queue: QueueKey, others: "_Source | None", turn: int) -> None:
+        self._limited = limited
+        self._queue = queue
+        self._others = others
+        self._turn = turn
+
+    def place(self, candidates: Candidates, quota: int, size: _Size, *, backlog: bool) -> int:
+        """See `_ProjectJobs.place`."""
+        placed = 0
+        if self._others is not None:
+            placed += self._place_limited((quota + self._turn) // 2, size)
+            placed += self._others.place(candidates, quota - placed, size, backlog=backlog)
+        return placed + self._place_limited(quota - placed, size)
+
+    def _place_limited(self, quota: int, size: _Size) -> int:
+        before = len(self._limited.places)
+        placed = self._limited.place(self._queue, quota, PLACES_MAX - size.pieces)
+        size.pieces += len(self._limited.places) - before
+        return placed
+
+
+_Source: TypeAlias = _ProjectJobs | _WithLimited

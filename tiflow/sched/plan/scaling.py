@@ -13,8 +13,10 @@ from math import ceil
 from typing import NamedTuple, TypeAlias
 
 from tiflow.sched.plan.candidates import kind_of
+from tiflow.sched.plan.limit_queues import startable
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Executor, Job
+from tiflow.sched.state.grants import Grants
+from tiflow.sched.state.model import Executor, Group, Job
 from tiflow.sched.state.quota import free_slots, too_many_stalled
 from tiflow.sched.state.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
@@ -64,12 +66,14 @@ class Demands:
         self._tallies = {group.name: _Tally(group) for group in groups}
         self._chosen: dict[_Requirements, _Tally | None] = {}
         self._counted: Counter[str] = Counter()  #: waiting tasks by project
+        self._grants = Grants(state, self._now_ms)
 
     def jobs(self) -> list[int]:
         """Return the uids of the jobs with waiting or running tasks, in the order in which they use up quotas."""
         state = self._state
         queues = (queue for _, projects in sorted(state.queues.items(), reverse=True) for queue in projects.values())
-        return [*chain.from_iterable(queues), *(state.of_job.keys() - state.waiting.keys())]
+        others = state.of_job.keys() | {uid for uid, _ in state.limit_index.queued}
+        return [*chain.from_iterable(queues), *sorted(others - state.waiting.keys())]
 
     def add(self, uid: int) -> None:
         """Count a job. O(its placements + its groups with waiting tasks)."""
@@ -115,13 +119,13 @@ class Demands:
     def _add_waiting(self, job: Job) -> None:
         state = self._state
         apart: Counter[tuple[str, str]] = Counter()
-        for name in state.waiting.get(job.uid, ()):
+        for name in state.queued_groups(job.uid):
             group = state.groups[job.uid, name]
             spec, due = state.spec_of(group), state.due.get((job.uid, name))
             is_ready = group.fresh or (due and due[0][0] <= self._now_ms + RETRY_LEAD_MS)
             if not is_ready or (tally := self._choose(spec)) is None:
                 continue
-            count = min(group.waiting, self._quota(job.spec.project))
+            count = min(self._allowed(group), self._quota(job.spec.project))
             self._counted[job.spec.project] += count
             tally.waiting += count
             tally.waiting_share += count / _fit(tally.group, spec)
@@ -129,6 +133,12 @@ class Demands:
                 together = (kind_of(spec), "" if kind_of(spec) else name)  # workers are spread by kind
                 apart[together] += count
                 tally.apart = max(tally.apart, ceil(apart[together] / most))
+
+    def _allowed(self, group: Group) -> int:
+        """Return how many waiting tasks of a group their limits allow to start. More executors do not help others."""
+        if (group.uid, group.name) not in self._state.limit_index.queued:
+            return group.waiting
+        return startable(self._state, group, self._grants, self._now_ms + RETRY_LEAD_MS)[0]
 
     def _quota(self, project: str) -> int:
         if too_many_stalled(self._state, project, self._state.bounds.stalled_max):

@@ -21,7 +21,7 @@ class Grants:
     def __init__(self, state: Tables, now_ms: Millis) -> None:
         self._state = state
         self._steady_ms = now_ms - state.skipped_ms
-        self._taken: dict[Bucket, int] = {}
+        self.taken: dict[Bucket, int] = {}
 
     def room(self, bucket: Bucket) -> int:
         """Return how many more attempts may be placed."""
@@ -42,15 +42,12 @@ class Grants:
 
     def take(self, buckets: Iterable[Bucket], count: int) -> None:
         for bucket in buckets:
-            self._taken[bucket] = self._taken.get(bucket, 0) + count
-
-    def has_taken(self, bucket: Bucket) -> bool:
-        return bucket in self._taken
+            self.taken[bucket] = self.taken.get(bucket, 0) + count
 
     def held(self, bucket: Bucket) -> int:
         """Return the number that counts for the concurrency."""
         usage = self._state.limit_index.usage_of(bucket[0])
-        return usage.held.get(bucket[1], 0) + self._taken.get(bucket, 0)
+        return usage.held.get(bucket[1], 0) + self.taken.get(bucket, 0)
 
     def in_window(self, bucket: Bucket, window_ms: Millis) -> int:
         """Return the number that counts for the rate."""
@@ -71,7 +68,7 @@ class Grants:
 
     def _unstarted(self, bucket: Bucket) -> int:
         usage = self._state.limit_index.usage_of(bucket[0])
-        return usage.unstarted.get(bucket[1], 0) + self._taken.get(bucket, 0)
+        return usage.unstarted.get(bucket[1], 0) + self.taken.get(bucket, 0)
 
     def _times(self, bucket: Bucket) -> tuple[Millis, ...]:
         starts = self._state.starts.get(bucket)

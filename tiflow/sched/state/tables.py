@@ -147,6 +147,13 @@ class Tables(StateSchema):
         """Whether any tasks wait that a plan might place."""
         return bool(self.waiting or self.limit_index.queued)
 
+    def queued_groups(self, uid: int) -> list[str]:
+        """Return the names of the groups of a job with tasks that a plan might place, also if they need limits."""
+        names = list(self.waiting.get(uid, ()))
+        if self.limit_index.queued:
+            names += [name for name in self.group_names.get(uid, ()) if (uid, name) in self.limit_index.queued]
+        return names
+
     def spec_of(self, group: Group) -> GroupSpec:
         """Return the spec of a group."""
         return group_spec(self.jobs[self.job_ids[group.uid]], group)

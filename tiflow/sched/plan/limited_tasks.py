@@ -1,0 +1,169 @@
+"""Places the tasks that need limits. They get free slots only, because in a backlog they would hold their limits
+without running. `limit_queues` says which of them are next."""
+
+from collections.abc import Container, Iterator, Mapping
+from heapq import heapify, heappop, heappush
+from itertools import islice
+from typing import TypeAlias
+
+from tiflow.sched.apply.access import missing_secret
+from tiflow.sched.apply.dependencies import recomputed_input
+from tiflow.sched.plan.candidates import Candidates, Demand
+from tiflow.sched.plan.limit_queues import Head, LimitQueues, Line, Waiting
+from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, preferences
+from tiflow.sched.plan.lost_tasks import LostTasks
+from tiflow.sched.state.commands import Place
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Bucket, Group, Job
+from tiflow.sched.state.quota import why_held_back
+from tiflow.sched.state.tables import GroupKey, QueueKey
+from tiflow.spec.model import Millis
+
+LINES_MAX = 100  #: lines of one priority and project that a plan looks at; the next plan continues with others
+PASSED_MAX = 32  #: ranges of tasks per line that a plan passes over, because of a reason that is their own
+
+#: by group or by project: uids of executors that get none of its tasks
+Avoided: TypeAlias = Mapping[GroupKey | str, tuple[str, ...]]
+
+
+class LimitedTasks:
+    """The tasks with limits in one plan. See `planner.plan` for the arguments."""
+
+    def __init__(
+        self,
+        queues: LimitQueues,
+        state: State,
+        now_ms: Millis,
+        candidates: Candidates,
+        lost: LostTasks,
+        keys: Container[str] | None,
+        holders: Holders,
+        avoided: Avoided,
+    ) -> None:
+        self.places: list[Place] = []
+        self._queues = queues
+        self._state = state
+        self._now_ms = now_ms
+        self._candidates = candidates
+        self._lost = lost
+        self._keys = keys
+        self._holders = holders
+        self._avoided = avoided
+        self._demands: dict[GroupKey, Demand] = {}
+        #: by priority and project: a heap of the lines by their heads. The number only breaks ties
+        self._heads: dict[QueueKey, list[tuple[Waiting, int, Line]]] = {}
+        self._passed: dict[Line, int] = {}
+
+    def place(self, queue: QueueKey, quota: int, places_max: int) -> int:
+        """Place up to `quota` tasks of a priority and a project, the oldest first. Return their number."""
+        heads, placed = self._heads_of(queue), 0
+        places_max += len(self.places)
+        while heads and placed < quota and len(self.places) < places_max:
+            listed, number, line = heappop(heads)
+            head = self._queues.head(line)
+            if head is None:
+                continue
+            if head.tasks == listed:
+                count = self._place(head, quota - placed)
+                placed += count
+                if not count and not self._pass_over(head):
+                    continue
+            heappush(heads, (head.tasks, number, line))
+        return placed
+
+    def slot_demands(self, queue: QueueKey, most: int) -> Iterator[tuple[Demand, int]]:
+        """Yield the demands of the tasks that lack only a slot, each with about their number, at most `most`."""
+        for line in self._lines_of(queue):
+            if head := self._queues.head(line):
+                count = max(len(line.lanes), len(head.lane.tasks), head.tasks.stop - head.tasks.start)
+                room = self._queues.grants.room_in_all(line.shared or line.buckets(head.lane))
+                yield self._demand_of(head), min(count, room, most)
+
+    def _lines_of(self, queue: QueueKey) -> list[Line]:
+        return list(islice(self._queues.open.get(queue, ()), LINES_MAX))
+
+    def _heads_of(self, queue: QueueKey) -> list[tuple[Waiting, int, Line]]:
+        if queue not in self._heads:
+            heads = self._heads[queue] = []
+            for number, line in enumerate(self._lines_of(queue)):
+                if head := self._queues.head(line):
+                    heads.append((head.tasks, number, line))
+                self._queues.move_to_end(line, LINES_MAX)
+            heapify(heads)
+        return self._heads[queue]
+
+    def _place(self, head: Head, quota: int) -> int:
+        """Place the first tasks of a head. Return their number."""
+        state, grants, tasks = self._state, self._queues.grants, head.tasks
+        job, group = self._job_and_group(head)
+        if missing_secret(state, job, group, self._keys) or why_held_back(state, job):
+            return 0
+        if recomputed_input(job, group, state.groups):
+            return 0
+        buckets = head.line.buckets(head.lane)
+        count = min(quota, tasks.stop - tasks.start, grants.room_in_all(buckets), state.bounds.placement_tasks_max)
+        attempt = head.retry.attempt if head.retry is not None else 1
+        start = tasks.start
+        for executor, share in self._allocate(head, buckets, count):
+            place = Place(job.uid, group.name, start, start + share, attempt, executor.uid, executor.incarnation)
+            self.places.append(place)
+            start += share
+        if start > tasks.start:
+            grants.take(buckets, start - tasks.start)
+            self._queues.remove(head, start - tasks.start)
+        return start - tasks.start
+
+    def _allocate(self, head: Head, buckets: list[Bucket], count: int) -> list[Share]:
+        """Allocate slots. Calls that run one at a time return to the executor of the last one, whose worker process
+        is warm and may have loaded a model. Otherwise tasks prefer the executors that have their data."""
+        job, group = self._job_and_group(head)
+        demand, warm = self._demand_of(head), self._queues.warm
+        if not self._candidates.fits(demand):
+            return []
+        serial = self._serial_bucket(buckets)
+        found: list[Preference] = []
+        if serial is not None and serial in warm:
+            found = [Preference(count, [[warm[serial]]])]
+        elif attachments := self._state.spec_of(group).attachments:
+            indexes = range(head.tasks.start, head.tasks.start + count)
+            found = preferences(self._holders, job.spec.project, attachments, [indexes])
+        if found:
+            shares = allocate_near(self._candidates, demand, count, found)
+        else:
+            shares = self._candidates.allocate(demand, count)
+        if shares and serial is not None:
+            self._queues.remember_executor(serial, shares[0][0].uid)
+        return shares
+
+    def _serial_bucket(self, buckets: list[Bucket]) -> Bucket | None:
+        for bucket in buckets:
+            limit = self._state.limits.get(bucket[0])
+            if limit is not None and limit.concurrency == 1:
+                return bucket
+        return None
+
+    def _pass_over(self, head: Head) -> bool:
+        """Skip tasks that could not be placed, if the tasks behind them might be. Return whether they were."""
+        job, _ = self._job_and_group(head)
+        passed = self._passed.get(head.line, 0)
+        if passed >= PASSED_MAX or not (self._demand_of(head).tracks_tasks or why_held_back(self._state, job)):
+            return False
+        self._passed[head.line] = passed + 1
+        self._queues.remove(head, head.tasks.stop - head.tasks.start)
+        return True
+
+    def _demand_of(self, head: Head) -> Demand:
+        job, group = self._job_and_group(head)
+        key = (job.uid, group.name)
+        demand = self._demands.get(key)
+        if demand is None:
+            demand = self._demands[key] = Demand(self._state, job, group, 0, {}, long_running=True)
+            if uids := self._avoided.get(key, ()) + self._avoided.get(job.spec.project, ()):
+                demand.tracks_tasks, demand.avoided = True, uids
+        if head.retry is not None and head.retry.apart(self._now_ms):
+            return self._lost.demand_of(head.retry, demand)
+        return demand
+
+    def _job_and_group(self, head: Head) -> tuple[Job, Group]:
+        state, tasks = self._state, head.tasks
+        return state.jobs[state.job_ids[tasks.uid]], state.groups[tasks.uid, tasks.group]
