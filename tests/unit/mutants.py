@@ -202,7 +202,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/tasks.py", "not (often and retry.attempts != 0)", "not often"),
     ("apply/tasks.py", "    while bounds.lost_too_often(lost_on):\n        lost_on = lost_on[1:]\n", ""),
     ("plan/lost_tasks.py", "if retry.due_at_ms <= self._now_ms and retry", "if retry"),
-    ("plan/lost_tasks.py", "retry.lost_on if self._has_another(demand.constraint, retry.lost_on) else ()", "lost_on"),
+    (
+        "plan/lost_tasks.py",
+        "retry.lost_on if self._has_another(demand.constraint, retry.lost_on) else ()",
+        "retry.lost_on",
+    ),
     ("plan/lost_tasks.py", "self._with_suspects if retry.suspect else None", "None"),
     ("plan/candidates.py", "            self.suspects[executor.uid] = None\n", "            pass\n"),
     ("plan/candidates.py", "return more if self.suspects is None else min(more, 1)", "return more"),
