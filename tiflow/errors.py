@@ -111,7 +111,8 @@ class TiflowError(Exception):
     code: ClassVar[str]  #: name of the gRPC status
     http_status: ClassVar[int]  #: status code of the HTTP API
     exit_code: ClassVar[int]  #: exit code of the command line
-    job_id: str = ""  #: id of the job that the error is about, if the caller may not know it
+    #: if a request to start a job got no answer: the `id` with which repeating it cannot start a second job
+    job_id: str = ""
 
     def __init__(self, *args: object) -> None:
         super().__init__(*(redact(one) if isinstance(one, str) else one for one in args))
@@ -196,7 +197,7 @@ class NoSpace(Unavailable):
 class OutcomeUnknown(TiflowError):
     """No response arrived in time, so the request may or may not have taken effect.
 
-    Repeating it is safe. Only a job without an `id` of its own may then be submitted twice.
+    Repeating it is safe. Repeat the start of a job with the option ``id=error.job_id``.
     """
 
     code, http_status, exit_code = "DEADLINE_EXCEEDED", 504, 8

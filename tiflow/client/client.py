@@ -23,10 +23,10 @@ from tiflow.views.records import Deployment, JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client import starting
+    from tiflow.client.by_name import NamedFunction
     from tiflow.client.calls.executor import Executor
     from tiflow.client.calls.runner import ClusterRunner
     from tiflow.client.shipping.refs import Ref
-    from tiflow.client.workflows.deployment import DeployedFunction
 else:  # most commands do not need it
     starting = Deferred("tiflow.client.starting")
 
@@ -113,17 +113,17 @@ class Client(Connection):
         check_type("project", project, str)
         return deploy(self, job, project, dry_run)
 
-    def function(self, name: str) -> "DeployedFunction":
-        """Return a deployed workflow by its name, for callers that do not have its code.
+    def function(self, name: str) -> "NamedFunction":
+        """Return a task or a workflow of an app by its name, ``APP/FUNCTION``, for callers that do not have its code.
 
         Example::
 
-            print(client.function("order").options(id="order-42").start("book", express=True).result())
+            print(client.function("shop/order").options(id="order-42").start("book", express=True).result())
         """
-        from tiflow.client.workflows.deployment import DeployedFunction
+        from tiflow.client.by_name import NamedFunction
 
         check_type("name", name, str)
-        return DeployedFunction(self, name)
+        return NamedFunction(self, name)
 
     def executor(
         self,

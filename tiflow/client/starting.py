@@ -16,7 +16,7 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
-from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -50,15 +50,20 @@ def start_map(
     path: Sequence[str] | None = None,
 ) -> Job[list[Any]]:
     """Start a job that makes a call for each item. Raises ValueError if the iterables differ in length."""
+    return _start_python(client, function, map_items(iterables, kwargs), options, path, is_call=False)
+
+
+def map_items(iterables: Sequence[Iterable[Any]], kwargs: Mapping[str, Any]) -> Iterable[Any]:
+    """Return an item for each call of a map."""
     for items in iterables:
         if isinstance(items, str | bytes):
             raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     if len(iterables) == 1 and not kwargs:
-        return _start_python(client, function, iterables[0], options, path, is_call=False)
+        return iterables[0]
     rows: Iterable[Any] = (submission.Arguments(args, dict(kwargs)) for args in zip(*iterables, strict=True))
     if all(isinstance(items, Sized) for items in iterables):
         rows = list(rows)
-    return _start_python(client, function, rows, options, path, is_call=False)
+    return rows
 
 
 def _start_python(
@@ -212,7 +217,12 @@ def submit(
         with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
             return submit(client, _new_id(client, prefix), request, stop=stop)
     with ids.submission_token() as token:
-        job = client._masters.call(request(id, token, client._clock.now_ms()), stop=stop)
+        try:
+            job = client._masters.call(request(id, token, client._clock.now_ms()), stop=stop)
+        except (Unavailable, OutcomeUnknown) as error:
+            error.job_id = id
+            error.add_note(f"tiflow: to repeat the request without starting a second job, give it the id {id}")
+            raise
     return Job(client, job.id, job.uid)
 
 

@@ -83,21 +83,31 @@ def python_work(
     """
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-    is_complete, source = isinstance(items, Sequence), iter(items)
     packer, attachments = Packer(upload, ITEM_BYTES_MAX), Attachments()
     name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
-    by_value = pickled is not None
     path = tuple(own_path if path is None else path)
     functions = (attachments.encode(pickled.pickled),) if pickled else ()
     work = Python(name, path, functions, program=program.current(path))
     if isinstance(function, str):
         work = replace(work, options=())
+    blocks, has_pickles = encode_items(items, pickled, packer, attachments)
+    if has_pickles or pickled is not None:
+        work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+    return work, blocks, attachments.result()
+
+
+def encode_items(
+    items: Iterable[Any], pickled: calls.PickledFunction | None, packer: Packer, attachments: Attachments
+) -> tuple[tuple[bytes, ...], bool]:
+    """Return the blocks of the items, and whether any of them is pickled. Their blobs are added to `attachments`."""
+    is_complete, source = isinstance(items, Sequence), iter(items)
+    by_value = False
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:
         nonlocal by_value
         if (data := _plain_item(item)) is None or len(data) > ITEM_BYTES_MAX:
-            by_value, dumped = True, attachments.encode(_pickle_item(item, index, pickled, packer), index)
+            by_value, dumped = True, attachments.encode(pickle_item(item, index, pickled, packer), index)
             data = msgpack.encode(call_item(0, dumped))
         return Raw(data)
 
@@ -114,9 +124,7 @@ def python_work(
             raise InvalidArgument(
                 f"items: must be at most {TASKS_PER_JOB_MAX}; let a task do several, or use more jobs"
             )
-    if by_value:
-        work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    return work, tuple(blocks), attachments.result()
+    return tuple(blocks), by_value
 
 
 def _plain_item(item: object) -> bytes | None:
@@ -129,17 +137,19 @@ def _plain_item(item: object) -> bytes | None:
     return data and msgpack.encode(msgpack.Ext(ARGUMENTS, data))
 
 
-def _pickle_item(item: object, index: int, function: calls.PickledFunction | None, packer: Packer) -> Any:
+def pickle_item(item: object, index: int | None, function: calls.PickledFunction | None, packer: Packer) -> Any:
+    """Pickle the arguments of a call. `index` is None unless the call is part of a map. Raises InvalidArgument."""
+    name = "the arguments" if index is None else f"items[{index}]"
     args, kwargs = item if type(item) is Arguments else ((item,), {})
     parts = item if type(item) is list or type(item) is tuple else (*args, *kwargs.values())
     try:
         if function is None:
-            return calls.dump_item((args, kwargs), packer, f"items[{index}]", parts)
+            return calls.dump_item((args, kwargs), packer, name, parts)
         return function.dump_item((args, kwargs), parts)
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
-        raise InvalidArgument(f"items[{index}] cannot be pickled: {describe(error)}") from error
+        raise InvalidArgument(f"{name} cannot be pickled: {describe(error)}") from error
 
 
 def _reference(

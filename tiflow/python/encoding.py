@@ -6,6 +6,7 @@ str keys. Everything else is a msgpack extension. Only workers and clients load 
     item     a plain value       the only argument
              ARGUMENTS           [args, kwargs], all of them plain
              CALL                the position in `Python.functions`, and the pickle of (args, kwargs)
+             JSON                the JSON text [args, kwargs], or its blob, to be converted by type hints
     outcome  a plain value       the result
              PICKLED             the pickle of the result, with a JSON copy for other readers (`json_copy`)
              RAISED              the exception (`tiflow.python.raised`)
@@ -16,7 +17,9 @@ from typing import Any
 
 from msgspec import MsgspecError, Struct, json, msgpack
 
-PICKLED, RAISED, ARGUMENTS, CALL = 1, 2, 3, 4  #: types of the msgpack extensions
+from tiflow.spec.model import Blob
+
+PICKLED, RAISED, ARGUMENTS, CALL, JSON = 1, 2, 3, 4, 5  #: types of the msgpack extensions
 POSITION_BYTES = 4
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
@@ -44,6 +47,20 @@ _decode_pickled = msgpack.Decoder(Pickled).decode  # not at the first use: see `
 def call_item(position: int, pickled: bytes) -> msgpack.Ext:
     """Return the item of a call with pickled arguments."""
     return msgpack.Ext(CALL, position.to_bytes(POSITION_BYTES) + pickled)
+
+
+def json_item(text: bytes | Blob) -> msgpack.Ext:
+    """Return the item of a call with JSON arguments."""
+    return msgpack.Ext(JSON, _encode(text))
+
+
+def json_text_of(item: msgpack.Ext) -> bytes | Blob:
+    """The reverse of `json_item`."""
+    text: bytes | Blob = _decode_json_item(item.data)
+    return text
+
+
+_decode_json_item = msgpack.Decoder(bytes | Blob).decode
 
 
 def encode_plain(value: object) -> bytes | None:

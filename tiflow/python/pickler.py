@@ -11,7 +11,8 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from enum import Enum
 from functools import lru_cache
 from importlib import import_module
@@ -44,6 +45,19 @@ _ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: impor
 _INPUTS = (packing.Reference, HasFuture, Future)
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
+
+
+_needs_names: ContextVar[bool] = ContextVar("needs_names", default=False)
+
+
+@contextmanager
+def only_importable() -> Iterator[None]:
+    """Within the block, functions and classes that would be pickled with their code raise PicklingError."""
+    token = _needs_names.set(True)
+    try:
+        yield
+    finally:
+        _needs_names.reset(token)
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -188,6 +202,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
         if not _is_by_value(reduced):
             return reduced
+        if _needs_names.get():
+            raise pickle.PicklingError(
+                f"{definition.__qualname__} cannot be imported, and a call by name sends no code; define it at the "
+                "top of a module of the app"
+            )
         self._owners.append(owner)
         name = definition.__qualname__
         return script.reduce_definition(definition, name if self._main.get(name) is definition else "", reduced)

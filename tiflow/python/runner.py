@@ -8,6 +8,7 @@ import functools
 import pkgutil
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MethodType
@@ -21,11 +22,9 @@ from tiflow.spec.model import Millis
 from tiflow.spec.options import CALL_KINDS
 from tiflow.spec.steps import WAIT_MS_MAX
 
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
 
+APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
 WRAPPERS_MAX = 100  #: depth to which decorators and partials are followed
 
 
@@ -37,9 +36,10 @@ class Function:
 
     Attributes:
         explicit_options: The options that were given. Subclasses check them.
+        caller_options: Those that were given after the decorator, also as None. A call by name sends only these.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "explicit_options")
+    __slots__ = ("__dict__", "__weakref__", "_method", "_wrapped", "caller_options", "explicit_options")
     is_workflow = False
     __name__: str
     __qualname__: str
@@ -47,7 +47,9 @@ class Function:
     def __init__(self, function: Callable[..., Any] | str, options: Mapping[str, Any]) -> None:
         merged = {**options_of(function), **options}
         self.explicit_options = {name: value for name, value in merged.items() if value is not None}
+        self.caller_options: dict[str, Any] = {}
         if isinstance(function, Function):
+            self.caller_options = {**function.caller_options, **options}
             function = function._origin
         self._wrapped = function  #: another `Function` if this is a copy of that one with other options
         if isinstance(function, str):
@@ -115,7 +117,8 @@ class Function:
     def __reduce__(self) -> str | tuple[Any, ...]:
         if self.__module__ != "__main__" and find_by_name(self) is self:
             return self.__qualname__
-        return _new, (type(self),), (self._wrapped, self.explicit_options, vars(self)), None, None, _set_state
+        state = self._wrapped, self.explicit_options, self.caller_options, vars(self)
+        return _new, (type(self),), state, None, None, _set_state
 
     def __repr__(self) -> str:
         return f"<tiflow.{type(self).__name__} {self.__module__}:{self.__qualname__}>"
@@ -138,7 +141,7 @@ def _new(kind: type[Function]) -> Function:
 
 
 def _set_state(made: Function, state: tuple[Any, ...]) -> None:
-    made._wrapped, made.explicit_options, attributes = state
+    made._wrapped, made.explicit_options, made.caller_options, attributes = state
     vars(made).update(attributes)
 
 
@@ -207,6 +210,14 @@ def options_of(function: object) -> Mapping[str, Any]:
         if issubclass(type(layer), Function):
             return layer.explicit_options  # type: ignore[no-any-return]
     return {}
+
+
+def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:
+    """Raise TypeError unless these are the items of a map."""
+    if not iterables:
+        raise TypeError(f"{method} needs at least one iterable, as in fetch.{method}(urls)")
+    if any(isinstance(one, Future) for one in iterables):
+        raise TypeError(f"{method} needs the items now, not a future of them; write {method}(future.result())")
 
 
 def name_of(function: object) -> str:

@@ -16,6 +16,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from tiflow.python.runner import layers
+from tiflow.spec.call_options import argument_keys
 from tiflow.spec.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
 from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField
 
@@ -57,7 +58,9 @@ def _describe(function: Callable[..., Any]) -> tuple[tuple[Parameter, ...], dict
         hint = hints.of(one.annotation, namespace)
         if one.default is None and hint.kind != "any":  # `day: date = None` is common
             hint = Hint("union", parts=(hint, Hint("none")))
-        parameters.append(Parameter(one.name, int(one.kind), is_required, hint, hints.records))
+        (keys,) = argument_keys([[one.default]])
+        default_key = keys[0] if keys else None
+        parameters.append(Parameter(one.name, int(one.kind), is_required, hint, hints.records, default_key))
     return tuple(parameters), constructors
 
 
@@ -107,7 +110,7 @@ class _Hints:
         if annotation in self._expanding:  # a recursive alias, as for JSON itself
             return Hint()
         try:
-            if isinstance(annotation, str):
+            if isinstance(annotation, str):  # noqa: SIM108
                 resolved = eval(annotation, namespace)  # as `typing.get_type_hints` does
             else:
                 resolved = annotation.__value__

@@ -12,9 +12,10 @@ from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt
 from tiflow.python.specs import group_spec
 from tiflow.python.workflows import Arguments, name_of, with_items, with_jobs
+from tiflow.spec.call_options import recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
-from tiflow.spec.model import MASTER_GROUP, Files, GroupSpec, JobSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Call, Files, GroupSpec, JobSpec, Python
 
 
 def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
@@ -41,8 +42,13 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
     if id:
         given.setdefault("id", id)
     given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
-    group = _group(attempt.spec, work_of(attempt, function), given)
-    return job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True)
+    work = work_of(attempt, function)
+    call = None
+    if work.deployed:  # a retry may move the child to another version; the leader looks up its name in the app
+        own = {name: given[name] for name in workflow.caller_options if name in given}
+        call = recorded(Call(), workflow.caller_options, own)
+    group = _group(attempt.spec, replace(work, deployed=""), given)
+    return job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
 
 
 def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:

@@ -34,7 +34,16 @@ from tiflow.spec.blobs import (
     Route,
     Sources,
 )
-from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, Blob, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import (
+    ARGUMENTS_MAX,
+    DEFAULT_PROJECT,
+    POOL_GROUPS_MAX,
+    Attachment,
+    Blob,
+    GroupSpec,
+    JobSpec,
+    Millis,
+)
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
@@ -64,6 +73,7 @@ SERVICE = "tiflow.internal.Tiflow"  #: name of the gRPC service
 STORE_SERVICE = "tiflow.internal.Store"  #: under this name, executors serve the subclasses of `HolderRequest`
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
+JSON_ARGUMENTS_BYTES_MAX = 1 << 20
 HOSTS_PER_PAGE = 100
 WAITED_JOBS_MAX = 2_000
 WATCHED_JOBS_MAX = 1_000
@@ -124,16 +134,37 @@ class CloneJob(Request[JobInfo], frozen=True):
     token_at_ms: AtMs
 
 
-class StartJob(Request[JobInfo], frozen=True):
-    """Submit the workflow of a schedule with other arguments. It is not one of the schedule's runs."""
+class JsonArguments(Struct, frozen=True, forbid_unknown_fields=True, tag="json"):
+    """The arguments of a call, which the type hints of the function convert."""
 
-    right = Right(SUBMITTER, submits=True, schedule="name")
-    name: Text
+    text: Annotated[bytes, Meta(max_length=JSON_ARGUMENTS_BYTES_MAX)]  #: [args, kwargs]
+
+
+class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, tag="encoded"):
+    """The arguments of a call or of a map, which only workers decode. See `GroupSpec` and `Call` for the fields."""
+
+    items: tuple[bytes, ...]
+    positional: Annotated[int, Meta(ge=0, le=ARGUMENTS_MAX)]
+    keywords: Annotated[tuple[Text, ...], Meta(max_length=ARGUMENTS_MAX)] = ()
+    attachments: tuple[Attachment, ...] = ()
+    map_count: Count | None = None  #: number of calls of a map; None for a single call
+    keys: tuple[tuple[str, ...], ...] = ()
+
+
+class StartCall(Request[JobInfo], frozen=True):
+    """Start a job that calls a function of an app."""
+
+    right = Right(SUBMITTER, submits=True, schedule="function")
+    function: Text  #: APP/FUNCTION
+    arguments: JsonArguments | EncodedArguments
     new_id: Text
-    items: tuple[bytes]
     token: Text
     token_at_ms: AtMs
-    attachments: Annotated[tuple[Attachment, ...], Meta(max_length=1)] = ()
+    options: dict[str, Any] = {}  #: the caller's own options as JSON values, without `id` and `project`
+    #: whether the id is random. Otherwise, a job with this id that makes the same call counts as this one
+    is_id_generated: bool = False
+    target: Text = ""  #: module:qualname of the function, if the caller has its code
+    waiter: Task | None = None
 
 
 class SendSignal(Request[None], frozen=True):

@@ -3,11 +3,18 @@
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
-from concurrent import futures as standard
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tiflow.python.future import Future
-from tiflow.python.runner import Function, Runner, name_of, replay_runner, start_in_thread, wraps_workflow
+from tiflow.python.runner import (
+    Function,
+    Runner,
+    check_iterables,
+    name_of,
+    replay_runner,
+    start_in_thread,
+    wraps_workflow,
+)
 from tiflow.sdk.current import call_locally
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import NEED_RETRIES, TASK, Options, check_options
@@ -69,7 +76,7 @@ class Task(Function, Generic[P, R]):
         Each call also gets `kwargs`. Raises ValueError if the iterables differ in length, and otherwise as `submit`.
         After an error, also one of an iterator, the calls that were submitted are stopped; some may have run.
         """
-        _check_iterables("map", iterables)
+        check_iterables("map", iterables)
         calls = ((row, kwargs) for row in zip(*iterables, strict=True))
         if all(type(one) in (*_CONTAINERS, FutureList) for one in iterables):
             return FutureList(self._runner().submit(self, list(calls)))
@@ -82,7 +89,8 @@ class Task(Function, Generic[P, R]):
     def start(self, /, *args: Any, **kwargs: Any) -> Any:
         """Start a job that makes this call, and return the `Job`. The job does not need this process.
 
-        A majority of the masters has the job on disk when this method returns.
+        A majority of the masters has the job on disk when this method returns. With TIFLOW_APP, the function
+        is called by name, like the functions that `Client.function` returns.
 
         Raises:
             FailedPrecondition: No cluster is configured or connected.
@@ -110,7 +118,7 @@ class Task(Function, Generic[P, R]):
 
         Each call also gets `kwargs`. Raises ValueError if the iterables differ in length, and otherwise as `start`.
         """
-        _check_iterables("start_map", iterables)
+        check_iterables("start_map", iterables)
         return self._runner().start_map(self, iterables, kwargs)
 
     def options(self, **options: Unpack[Options]) -> Self:
@@ -140,13 +148,6 @@ class FutureList(list[Any]):
         if not (self and all(isinstance(one, Future) for one in self)):
             raise NotImplementedError  # IPython then shows the list
         notebook.show_futures(self)
-
-
-def _check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:
-    if not iterables:
-        raise TypeError(f"{method} needs at least one iterable, as in fetch.{method}(urls)")
-    if any(isinstance(one, standard.Future) for one in iterables):
-        raise TypeError(f"{method} needs the items now, not a future of them; write {method}(future.result())")
 
 
 class _Decorator(Protocol):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, over
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.runner import Function, replay_runner, start_in_thread, wait_ms
+from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
 from tiflow.spec.steps import check_signal_name
 
@@ -43,12 +44,9 @@ class Workflow(Function, Generic[P, T]):
             InvalidArgument: An option is invalid, or an argument cannot be pickled.
             AlreadyExists: Another job has the same `id`.
         """
-        if (runner := self._replay()) is not None:
-            runner.start(self, args, kwargs)  # raises the error
-        from tiflow.client.connect import current_client  # most worker processes never need the client
-        from tiflow.client.workflows.submission import submit
-
-        return submit(current_client(), self, args, kwargs)
+        runner = self._replay() or current_runner()  # a replay raises an error
+        job: Job[T] = runner.start(self, args, kwargs)
+        return job
 
     async def astart(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Like `start`, without blocking the event loop."""

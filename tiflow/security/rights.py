@@ -133,7 +133,6 @@ RIGHTS: Final = {
     "POST /api/v1/schedules/{name}/pause": _SUBMIT,
     "POST /api/v1/schedules/{name}/resume": _SUBMIT,
     "POST /api/v1/schedules/{name}/trigger": _SUBMIT,
-    "POST /api/v1/schedules/{name}/start": _SUBMIT,
     "GET /api/v1/projects": _VIEW,
     "GET /api/v1/projects/{name}": _VIEW,
     "PUT /api/v1/projects/{name}": _OPERATE,

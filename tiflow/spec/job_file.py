@@ -108,7 +108,7 @@ JobFile = _with_keys(
 )
 _OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
 #: the options that become one field of a job, and that field
-_JOB_FIELDS = {
+JOB_FIELDS = {
     "id": "id",
     "project": "project",
     "priority": "priority",
@@ -228,7 +228,7 @@ def with_job_options(
     spec: JobSpec, given: Mapping[str, Any], directory: Path | None, at: str = "", depth: int = 0
 ) -> JobSpec:
     """Return a job with the job options among `given`. `at` names the job file. Raises InvalidArgument."""
-    spec = replace(spec, **{field: parsed(given, name) for name, field in _JOB_FIELDS.items() if name in given})
+    spec = replace(spec, **{field: parsed(given, name) for name, field in JOB_FIELDS.items() if name in given})
     for name in FOLLOW_UPS:
         if name in given:
             key = _key(at, name)

@@ -61,6 +61,7 @@ SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
 INLINE_BYTES_MAX = 64 << 10  #: size of a value, or of a list of items, in the log; larger ones are blobs
 BLOB_BYTES_MAX = 1 << 40
 ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
+ARGUMENTS_MAX = 10_000  #: positional or named arguments of a call by name
 REQUIREMENTS_MAX = 1_000
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
 #: the variables that set the number of threads of OpenMP, BLAS and similar libraries
@@ -413,6 +414,18 @@ class GroupSpec(Record, frozen=True):
         return self.items_glob or self.items_file
 
 
+class Call(Record, frozen=True):
+    """What the caller of a deployed function has sent besides the arguments; see `tiflow.spec.calls`."""
+
+    positional: Annotated[int, Between(0, ARGUMENTS_MAX)] = 0  #: number of positional arguments of each task
+    keywords: Annotated[tuple[str, ...], Length(0, ARGUMENTS_MAX)] = ()  #: names of the other arguments
+    #: for each argument, the keys that a limit would take from it, as in `LimitUse.keys`; empty if it cannot be a key
+    keys: tuple[tuple[str, ...], ...] = ()
+    explicit: tuple[str, ...] = ()  #: the fields that the caller has set, such as "timeout_ms" and "env.MODE"
+    overrides: GroupSpec | None = None  #: has the values of these fields
+    problem: str = ""  #: why the version to which the job is bound cannot run the call; "": it can
+
+
 class JobSpec(Record, frozen=True):
     """The description of a job, as submitted. `load_job` reads one from a file."""
 
@@ -436,6 +449,7 @@ class JobSpec(Record, frozen=True):
     on_failure: "JobSpec | None" = None
     on_success: "JobSpec | None" = None  #: job that starts when this one has finished
     is_call: bool = False  #: whether the job is one call, whose only item has the arguments; see `is_map`
+    call: Call | None = None  #: of a call by name; None also stands for one without arguments and options
 
     @property
     def framework(self) -> bool:

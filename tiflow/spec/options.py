@@ -396,7 +396,7 @@ def parsed(given: Mapping[str, Any], name: str) -> Any:
 
 _AMOUNTS = ("cpu", "memory", "gpu")
 #: the options that become one field of a group, and that field
-_GROUP_FIELDS = {
+GROUP_FIELDS = {
     "timeout": "timeout_ms",
     "grace": "grace_ms",
     "selectors": "selectors",
@@ -421,7 +421,7 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
     Raises:
         InvalidArgument: `packages` is invalid.
     """
-    fields = {field: parsed(given, name) for name, field in _GROUP_FIELDS.items() if name in given}
+    fields = {field: parsed(given, name) for name, field in GROUP_FIELDS.items() if name in given}
     if not _RETRY.isdisjoint(given):
         fields["retry"] = retry_policy(given).with_defaults(group.retry)
     if not given.keys().isdisjoint((*_AMOUNTS, "resources")):

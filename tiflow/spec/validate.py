@@ -94,6 +94,12 @@ def _check_one(spec: JobSpec) -> None:
             raise InvalidField(
                 f"{places[group.name]}name", "is not unique; each group needs its own name", group.name
             )
+    if spec.call is not None:
+        check_fields(spec.call)
+        if any(len(keys) not in (0, 1, *(group.count for group in spec.groups)) for keys in spec.call.keys):
+            raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
+        if spec.call.overrides is not None:
+            check_group(replace(spec.call.overrides, limits=()))  # they get their keys from the arguments
     _check_framework(spec)
     _check_durable(spec)
     _check_after(spec.groups, places)

@@ -176,6 +176,7 @@ class JobInfo(Struct, frozen=True):
     is_map: bool = False  #: whether `Job.result` returns a list: the job has items, or several tasks
     #: APP/FUNCTION for a call by name, MODULE:FUNCTION for other Python jobs with one function, and otherwise ""
     function: str = ""
+    version: str = ""  #: for a call by name: the version of the app in the last attempt; "" before the first one
     #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several
     #: tasks, whose reports are in `TaskInfo.progress`
     progress: Progress | None = None

@@ -120,8 +120,6 @@ ROUTES = (
     direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
     direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
     direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
-    RestRoute("POST", "schedules/{name}/start", "Start a deployed workflow with arguments", workflows.start_job,
-              engine.Job, body=workflows.Start, errors=(409, 429), takes_key=True),
 
     direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
     RestRoute("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),

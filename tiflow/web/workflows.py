@@ -10,15 +10,7 @@ from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.steps import NAME_CHARS_MAX
 from tiflow.views.steps import StepInfo, job_steps
-from tiflow.web.engine import Job, job_view
-from tiflow.web.jobs import start
 from tiflow.web.route import Call, Empty, Paging, Parameters
-
-
-class Start(Parameters, frozen=True):
-    args: list[Any] = []
-    kwargs: dict[str, Any] = {}
-    id: Annotated[str, Meta(description="of the new job; default: a generated one")] = ""
 
 
 class Signal(Parameters, frozen=True):
@@ -37,14 +29,6 @@ class Steps(Struct, frozen=True):
     next_page_token: str
     total: int
     signals: dict[str, int]
-
-
-async def start_job(call: Call) -> Job:
-    name, body = call.path["name"], call.body
-    items = (_encode("args and kwargs", [{"args": body.args, "kwargs": body.kwargs}]),)
-    return job_view(
-        await start(call, body.id, lambda id, token, now_ms: api.StartJob(name, id, items, token, now_ms))
-    )
 
 
 async def send_signal(call: Call) -> Empty:

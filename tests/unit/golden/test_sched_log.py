@@ -62,6 +62,7 @@ from tiflow.sched.state.commands import (
     PruneJobs,
     PutSchedule,
     PutSecret,
+    RebindJobs,
     RecordSteps,
     RegisterExecutor,
     ReleaseFiles,
@@ -120,6 +121,7 @@ from tiflow.spec.model import (
     After,
     Attachment,
     Blob,
+    Call,
     Cause,
     Command,
     Files,
@@ -411,6 +413,7 @@ class Recorder:
         """Deploy two versions of an app, delete it, and deploy it again."""
         hint = Hint("union", parts=(Hint("record", "m:Order"), Hint("choice", choices=("1",))))
         parameter = Parameter("order", KEYWORD_ONLY, True, hint, {"m:Order": (RecordField("id", Hint("int"), True),)})
+        parameter = replace(parameter, default_key="1")
         job = JobSpec("", (GroupSpec("main", Python("m:f", deployed="shop/f")),), is_call=True)
         timing = Timing("0 0 1 1 *", "Europe/Berlin", "allow", "run-once")
         function = AppFunction("m:f", job, (parameter,), b'{"retries":1}', timing)
@@ -419,8 +422,13 @@ class Recorder:
         state = self.machine.state
         self.propose(first)
         second = replace(first, version=replace(version, id="b" * 12), token="second", replaces=state.revision)
+        call = Call(0, ("order",), (("7",),), ("timeout_ms",), replace(job.groups[0], timeout_ms=5), "none")
+        for id, own in (("by-name", call), ("misfit", Call(2))):
+            submission = SubmitJob(replace(job, id=id, call=own), id, self.now_ms)
+            self.propose(submission, PlaceTasks((), id, id, version=version.id))
         self.propose(second)
-        self.propose(DeleteApp("shop", state.revision, force=True))
+        self.propose(RebindJobs((state.jobs["by-name"].uid,)))
+        self.propose(DeleteApp("shop", state.apps["shop"].current.revision, force=True))
         self.propose(replace(first, schedules={"f": ScheduleStart(1 << 50)}))
 
     def register(self, number: int, boot: int) -> None:

@@ -63,7 +63,7 @@ WRITES = {
     "RetryJob",
     "SendSignal",
     "SetProject",
-    "StartJob",
+    "StartCall",
     "StartWorkers",
     "ContinueJob",
     "UpdateJob",

@@ -20,7 +20,8 @@ from tiflow.cli.job.signals import parse_value
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import verdict
 from tiflow.client.job import Job
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from tiflow.spec.json_arguments import parse_json
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import qualified
 from tiflow.views.attempts import JobDetails
@@ -64,7 +65,8 @@ def run(
 ) -> int:
     """Run a job file, a deployed function or a command, wait for the job, and print its results.
 
-    An ARGUMENT of a function is VALUE or KEY=VALUE. A VALUE is JSON, or else a string. Put -- before a negative
+    An ARGUMENT of a function is VALUE or KEY=VALUE. A VALUE is JSON, or else a string, and is converted
+    by the function's type hints. Put -- before a negative
     number. A COMMAND runs without a shell, and its output is printed while it runs.
 
     --from ID runs all tasks of an earlier job again. A long-running job continues from the checkpoints of job ID
@@ -75,7 +77,7 @@ def run(
     \b
     Examples:
       tiflow job run wordcount.toml --output counts.jsonl
-      tiflow job run order book 2 express=true --id order-42 --detach
+      tiflow job run shop/order book 2 express=true --id order-42 --detach
       tiflow job run --set gpu=1 --set retries=2 -- python train.py
       tiflow job run --from nightly --id nightly-2
     """
@@ -111,12 +113,10 @@ def run(
                 job = connect().start(spec, project=project or None, from_job=from_job or "")
         elif from_job:
             job = _start_from(qualified(from_job, project), job_id, sets)
-        elif sets or dry_run:
-            raise click.UsageError(
-                "a deployed function has the options of its deployment; remove --set and --dry-run"
-            )
+        elif dry_run:
+            raise click.UsageError("--dry-run needs a job file or a command")
         else:
-            job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id)
+            job = _start_function(qualified(words[0], project), [*words[1:], *after_dashes], job_id, sets)
         if detach:
             print_outcome(StartedJob(job.id, job.uid), job.id)
             return 0
@@ -179,17 +179,29 @@ def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> Job[Any]:
     return client.start(from_job=old.id, id=job_id or None)
 
 
-def _start_function(name: str, words: Sequence[str], job_id: str) -> Job[Any]:
+def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence[str]) -> Job[Any]:
     args, kwargs = [], {}
     for word in words:
         key, equals, text = word.partition("=")
         if not (equals and key.isidentifier()):
-            args.append(parse_value(word))
+            args.append(parse_value(word, parse_json))
         elif key in kwargs:
             raise InvalidArgument(f"{key}: must be given only once")
         else:
-            kwargs[key] = parse_value(text)
-    started = connect().function(name).options(id=job_id).start(*args, **kwargs)
+            kwargs[key] = parse_value(text, parse_json)
+    options = {key.replace("-", "_"): value for key, value in job_file.with_sets({}, sets).items()}
+    if job_id:
+        options["id"] = job_id
+    try:
+        function = connect().function(name).options(**options)
+    except TypeError as error:
+        raise InvalidArgument(f"--set: {error}") from None
+    try:
+        started = function.start_json(args, kwargs)
+    except (Unavailable, OutcomeUnknown) as error:
+        if error.job_id:
+            echo(f"to repeat the command without starting a second job, add --id {error.job_id}", err=True)
+        raise
     return connect().job(started.id, uid=started.uid)
 
 
@@ -231,7 +243,7 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
 
     if info.spec is None:
         return True
-    if info.durable:
+    if info.durable or (info.version and not info.is_map):
         (result,) = job.results(details=True, pickles=False)
         if result.ok:
             echo(json_line(result.value).decode().rstrip("\n"))

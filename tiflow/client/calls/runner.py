@@ -1,12 +1,13 @@
 """The runner of a connection: where `submit`, `map` and executors hand over their calls."""
 
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from weakref import WeakValueDictionary
 
-from tiflow.client import starting
+from tiflow.client import by_name, starting
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call, Inputs
 from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Gate, Queue
@@ -15,9 +16,10 @@ from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import Packed, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported
+from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, pickler
-from tiflow.python.runner import Arguments, Function, callable_of, name_of
+from tiflow.python.runner import APP_VARIABLE, Arguments, Function, callable_of, name_of
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
 from tiflow.spec.options import JOB_KINDS, SUBMIT, check_options
@@ -46,6 +48,12 @@ class ClusterRunner:
         return queue
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
+        if os.environ.get(APP_VARIABLE):
+            name = function.__name__
+            raise FailedPrecondition(
+                f"{APP_VARIABLE} is set, and submit and map cannot call the functions of an app; write "
+                f"{name}.start(...) or {name}.start_map(...), or submit from a workflow"
+            )
         options = {}
         if function.explicit_options:
             options = check_options(function.explicit_options, SUBMIT)
@@ -168,7 +176,15 @@ class ClusterRunner:
             queue.detach(FailedPrecondition(self._refusal))
 
     def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        named = by_name.named_function(self.client, function)
+        if named is not None:
+            return named.start(*args, **kwargs)
+        if function.is_workflow:
+            return workflow_submission.submit(self.client, function, args, kwargs)
         return starting.start_call(self.client, function.target, args, kwargs, function.explicit_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
+        named = by_name.named_function(self.client, function)
+        if named is not None:
+            return named.start_map(*iterables, **kwargs)
         return starting.start_map(self.client, function.target, iterables, kwargs, function.explicit_options)

@@ -48,10 +48,10 @@ def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
         from tiflow.client.shipping.sent_files import ship_files  # only now: most jobs do not need it
 
         group = ship_files(group, upload)
-    return _with_pages(with_paths_of_executors(_with_packages(group, upload)), upload)
+    return with_pages(with_paths_of_executors(_with_packages(group, upload)), upload)
 
 
-def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
+def with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
     """Move a long list of items out of the spec. Masters do not read pages, so the items are checked here."""
     if (
         sum(map(len, group.items)) <= INLINE_BYTES_MAX

@@ -1,17 +1,12 @@
 """Deploys a workflow as a schedule that has its code, and starts it by the name of that schedule."""
 
-import asyncio
 import inspect
 import sys
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from tiflow.base import ids
-from tiflow.client import starting
 from tiflow.client.connection import Connection
-from tiflow.client.job import Job
 from tiflow.client.job_list import find_jobs
 from tiflow.client.shipping import ship
 from tiflow.client.workflows import submission
@@ -21,7 +16,6 @@ from tiflow.python.runner import Function
 from tiflow.python.workflows import Arguments
 from tiflow.rpc import api
 from tiflow.spec import names
-from tiflow.spec.items import items_encode
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import ENDED, Deployment, ScheduleInfo
@@ -88,45 +82,3 @@ def _older(client: Connection, schedule: ScheduleInfo) -> dict[str, int]:
     active = find_jobs(client._masters, wanted, sys.maxsize, 0)
     versions = (job.labels.get("version", "") for job in active)
     return dict(Counter(version for version in versions if version != schedule.version))
-
-
-@dataclass(frozen=True)
-class DeployedFunction:
-    """A deployed workflow, as `Client.function` returns it."""
-
-    _client: Connection
-    name: str
-    _id: str = ""
-
-    def options(self, *, id: str) -> "DeployedFunction":
-        """Return the same function with the id for its job. The deployment sets all other options."""
-        return DeployedFunction(self._client, self.name, id)
-
-    def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
-        """Start the newest version. The job is not a run of the schedule, which may also be paused.
-
-        Raises:
-            NotFound: Nothing is deployed under this name.
-            InvalidArgument: An argument cannot be pickled. Arguments that the function refuses fail the job.
-            AlreadyExists: Another job has the same id.
-        """
-        return _start(self._client, self.name, args, kwargs, self._id)
-
-    async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
-        """Like `start`, without blocking the event loop."""
-        return await asyncio.to_thread(self.start, *args, **kwargs)
-
-
-def _start(client: Connection, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], id: str) -> Job[Any]:
-    known = _find(client, name)  # large arguments are stored in its project
-    if known is None:
-        raise NotFound(f"{name[:140]} is not deployed; run `tiflow deploy FILE`, or see `tiflow schedule list`")
-    with client._new_upload(known.project) as upload:
-        item = submission.arguments_of(args, kwargs, upload)
-        upload.flush()
-        items = (items_encode([item])[0],)
-
-        def request(id: str, token: str, at_ms: int) -> api.StartJob:
-            return api.StartJob(name, id, items, token, at_ms, item.attachments(0))
-
-        return starting.submit(client, id, request)

@@ -86,7 +86,7 @@ class Calls:
         if work is self._prepared:
             return
         versions = (work.python, work.cloudpickle)
-        if versions != self._checked_versions:
+        if versions != self._checked_versions and not work.deployed:  # a call by name brings no code
             reason = calls.misfit(*versions)
             if reason:
                 raise CannotRun(reason)

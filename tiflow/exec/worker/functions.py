@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
+from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import Pages
 from tiflow.python import code, hints, packing
-from tiflow.python.encoding import ARGUMENTS, CALL, SCALARS, encode_plain
+from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
 from tiflow.python.runner import check_named
 from tiflow.python.running import Attempt, Process, importing, run
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
@@ -22,7 +23,7 @@ from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
 from tiflow.spec.packs import Pack
 
 if TYPE_CHECKING:
-    from tiflow.exec.worker.calls import Calls
+    from tiflow.exec.worker.calls import Arguments, Calls
 
 CODES_MAX = 8  #: versions of `Python.code` that stay unpacked; each workflow of a program has its own
 DURABLE = "tiflow.replay.entry:run_task"
@@ -131,9 +132,30 @@ class Functions:
             if work.options is not None and work is not self._checked:
                 check_named(work.function, function, work.options)
                 self._checked = work
+        if kind == JSON:
+            arguments = self._from_json(work, function, item)
         if arguments is None:
             arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
         return _result, (function, *arguments, not work.attached)
+
+    def _from_json(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> "Arguments":
+        from tiflow.python.signatures import from_json  # most worker processes never need it
+
+        text = json_text_of(item)
+        if isinstance(text, Blob):
+            text = bytes(packing.read_file(self._blob_dir, text))
+        try:
+            return from_json(function, text)
+        except InvalidArgument as error:
+            raise CannotRun(f"{work.deployed}: {error}") from None
+
+    def _of_call_by_name(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> "Arguments":
+        """The caller of a workflow may not know that it is one, and so encodes its arguments like those of a task."""
+        if item.code == JSON:
+            return self._from_json(work, function, item)
+        arguments = _decode(item.data) if item.code == ARGUMENTS else self._pickle_loader().find(work, item)[1]
+        assert arguments is not None
+        return arguments
 
     def _durable(self, batch: Batch, work: Python, item: Any) -> tuple[Callable[..., bytes], Any]:
         """The part of the client that replays jobs is called like a function of the user."""
@@ -149,6 +171,9 @@ class Functions:
             function = self._submitted[1]
         else:
             function = self._find(work.function)
+        if type(item) is msgpack.Ext:
+            args, kwargs = self._of_call_by_name(work, function, item)
+            item = {"args": list(args), "kwargs": kwargs}
         mask = batch.mask if batch.spec.secrets else None
         attempt = Attempt(
             batch.spec,

@@ -5,6 +5,7 @@ from typing import Any, TypeAlias
 
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
+from tiflow.master.api.calls import CallService
 from tiflow.master.api.executors import ExecutorService
 from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import JobService
@@ -51,6 +52,7 @@ class Services:
         self.storage = storage
         self.open_join = open_join
         self.jobs = JobService(context)
+        self.calls = CallService(context, self.jobs)
         self.pools = PoolService(context)
         self.members = MemberService(context, self.jobs)
         self.schedules = ScheduleService(context, self.jobs)
@@ -92,7 +94,7 @@ class Services:
             api.GetGrid: self.jobs.get_grid,
             api.SendSignal: self.jobs.send_signal,
             api.ListSteps: self.jobs.list_steps,
-            api.StartJob: self.jobs.start_job,
+            api.StartCall: self.calls.start_call,
             api.AddGroups: self.pools.add_groups,
             api.CloseGroups: self.pools.close_groups,
             api.CancelTasks: self.pools.cancel_tasks,

@@ -28,9 +28,9 @@ from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_in
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
+from tiflow.sched.apply.calls import bound
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, new_groups, runs_again
-from tiflow.sched.apply.schedules import find_schedule
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
@@ -107,7 +107,7 @@ class JobService:
             raise FailedPrecondition(
                 f"job {job.id} has the calls that a program has submitted; run that program again"
             )
-        self._context.leader.blobs.check_stored(job)
+        self._context.leader.blobs.check_stored(replace(job, spec=bound(self._context.state, job.spec)))
         spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
@@ -140,7 +140,7 @@ class JobService:
         return None
 
     async def _submit(self, leader: Leader, command: SubmitJob) -> JobInfo:
-        new = Job(command.spec.id, 0, command.spec, command.token, 0)
+        new = Job(command.spec.id, 0, bound(self._context.state, command.spec), command.token, 0)
         leader.placer.place_new(new, new_groups(new))
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
@@ -294,7 +294,8 @@ class JobService:
     async def retry(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
         """Run tasks of a job again. `state` contains the job."""
         if job.retry_token != request.token:
-            self._context.leader.blobs.check_stored(job, state.steps.of(job.uid).blobs.values())
+            current = replace(job, spec=bound(self._context.state, job.spec))
+            self._context.leader.blobs.check_stored(current, state.steps.of(job.uid).blobs.values())
             if job.spec.durable and job.ended_at_ms and not job.parent:
                 await self._unarchive_with_children(job)
         command = RetryTasks(job.id, request.token, job.uid, group=request.group, tasks=request.tasks, by=caller.name)
@@ -417,19 +418,6 @@ class JobService:
         return replace(
             page, steps=shown_steps(page.steps, caller.principal), states=open_steps(state, job, page.steps)
         )
-
-    async def start_job(self, request: api.StartJob, caller: Caller) -> JobInfo:
-        spec = find_schedule(await self._context.read(), request.name).spec
-        if not spec.durable:
-            raise FailedPrecondition(
-                f"{request.name} is not a function of @tiflow.workflow; use `tiflow schedule trigger`"
-            )
-        master = spec.groups[0]
-        attachments = (*(one for one in master.attachments if not one.stop), *request.attachments)
-        spec = replace(
-            spec, id=request.new_id, groups=(replace(master, items=request.items, attachments=attachments),)
-        )
-        return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:

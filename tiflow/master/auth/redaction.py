@@ -37,7 +37,7 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
     )
     if not sees_input:  # a variable or the URL of a package may have a password
         groups = (replace(one, packages=None, env={}) for one in groups)
-    return replace(spec, groups=tuple(groups))
+    return replace(spec, groups=tuple(groups), call=None)  # `call` has parts of the arguments and of `env`
 
 
 def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:

@@ -83,6 +83,9 @@ class Dispatcher:
                 if missing_secret(state, job, group, self.keys) or predates_restore(state, placement):
                     self._term.spawn(self._faults.release_tasks(placement))
                     continue
+                if job.spec.call is not None and job.spec.call.problem and placement.spec is None:
+                    self._term.spawn(self._faults.refuse_tasks(placement, job.spec.call.problem))
+                    continue
                 message = assignment(state, placement, self._secrets.reveal, session.caller)
                 if self._traces:
                     message.traceparents.update(self._traces.assign(placement))
@@ -237,6 +240,8 @@ def assignment(
 ) -> pb.Assignment:
     job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
     spec = group_spec(job, group)
+    if placement.spec is not None:
+        spec = replace(placement.spec, items=spec.items)
     if job.spec.framework:
         master = job.spec.groups[0]  # workers have its files
         spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)

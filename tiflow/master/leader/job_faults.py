@@ -31,10 +31,15 @@ class JobFaults:
     async def fail_tasks(self, placement: Placement, error: Exception) -> None:
         """Report tasks as failed that cannot be sent to their executor."""
         if isinstance(error, PermissionDenied):  # about a secret
-            text = str(error)[:ERROR_CHARS_MAX]
+            text = str(error)
         else:
             log.error("task_assignment_failed", job=placement.job_id, group=placement.group, exc_info=error)
             text = _text(error)
+        await self.refuse_tasks(placement, text)
+
+    async def refuse_tasks(self, placement: Placement, reason: str) -> None:
+        """Fail tasks without running them, and without retries."""
+        text = reason[:ERROR_CHARS_MAX]
         event = TaskEvent(placement.id, placement.start, placement.stop, "failed", error=text, final=True)
         await self._report(placement, event)
 

@@ -25,15 +25,17 @@ from tiflow.master.leader.sampling import (
 from tiflow.master.leader.task_times import TaskTimes
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.leases import SMALL_CLUSTER
+from tiflow.sched.apply.calls import due_rebinds
 from tiflow.sched.apply.tasks import reusable_slots
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.limited_tasks import Avoided
 from tiflow.sched.plan.locality import Holders
 from tiflow.sched.plan.planner import first_places, plan
-from tiflow.sched.state.commands import PlaceTasks, TaskEvents
+from tiflow.sched.state.commands import PlaceTasks, RebindJobs, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.room import room_max
+from tiflow.spec.calls import version_of
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.records import Explanation
@@ -165,6 +167,14 @@ class Placer:
     def next_start_ms(self) -> int | None:
         """Return the log time at which a rate next allows a waiting task to start; None: there is no such time."""
         return None if self._is_paused() else self._scans.limits.next_ms()
+    async def rebind(self) -> bool:
+        """Move a slice of outdated calls to the current versions of their apps. Return whether there were any."""
+        command = due_rebinds(self._machine.state)
+        if command is None:
+            return False
+        async with self._lock:  # a plan that was made for the old version must not be applied after this command
+            await self._faults.propose(command.uids, RebindJobs, lambda uid: uid)
+        return True
 
     async def revoke(self) -> None:
         """Tell executors which tasks to stop, without placing others."""
@@ -230,7 +240,9 @@ class Placer:
         def first() -> PlaceTasks:
             new = list(groups)
             places = first_places(self._machine.state, job, new, self._first_targets(job, new), self.holders)
-            return PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token)
+            return (
+                PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token, version=version_of(job.spec))
+            )
 
         self._place_with(first)
 

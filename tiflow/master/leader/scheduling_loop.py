@@ -106,7 +106,8 @@ class SchedulingLoop:
             self._dispatcher.send_ended_jobs()
             self._dispatcher.send_access()
             self._placer.times.prune(state)
-            if await self._placer.place(now_ms):
+            has_rebound = await self._placer.rebind()
+            if await self._placer.place(now_ms) or has_rebound:
                 await asyncio.sleep(0)
             else:
                 await self._wait_for_work(loop)

@@ -29,6 +29,7 @@ from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.apply.calls import named_child
 from tiflow.sched.apply.steps import has_ended
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.commit import State
@@ -191,6 +192,7 @@ class StepRequests:
 
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
         """A child has the code of its parent."""
+        child = named_child(self._machine.state, child, parent)
         version = {key: value for key, value in parent.labels.items() if key == "version"}
         return with_retry_policy(replace(child, labels=version | child.labels), DEFAULT_RETRY)
 

@@ -42,7 +42,7 @@ from tiflow.rpc.api import (
     ReadExecutor,
     RenewClient,
     Request,
-    StartJob,
+    StartCall,
     check_request_size,
     decode_reply,
     decode_request,
@@ -154,7 +154,7 @@ class RequestRouter:
             if (about and not is_routine) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._context.state, right, request)
                 project = getattr(reply, "project", project)  # also of an archived job
-                if isinstance(request, CloneJob | StartJob) and outcome != PermissionDenied.code:
+                if isinstance(request, CloneJob | StartCall) and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
                 if getattr(request, "dry_run", False):
                     subject += " (dry run)"

@@ -53,6 +53,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         result_rows=job.result_rows,
         is_map=job.spec.is_map,
         function=job_function(job),
+        version=job.version,
     )
 
 

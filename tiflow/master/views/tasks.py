@@ -10,7 +10,7 @@ from tiflow.base.counting import has_more_values
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.views.jobs import check_task
-from tiflow.python.encoding import ARGUMENTS
+from tiflow.python.encoding import ARGUMENTS, JSON, json_text_of
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.query.grid import chunks_of, grid, ranges_in
@@ -135,6 +135,9 @@ def shown_item(item: Raw) -> str:
         value = None if has_more_values(item) else msgpack.decode(item)
         if isinstance(value, msgpack.Ext) and value.code == ARGUMENTS:
             item = Raw(value.data)
+        elif isinstance(value, msgpack.Ext) and value.code == JSON:
+            text = json_text_of(value)
+            return text.decode()[:ITEM_CHARS] if isinstance(text, bytes) else ""
         return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
     except (ValueError, TypeError, RecursionError):
         return ""  # a pickle

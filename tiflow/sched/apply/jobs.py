@@ -7,6 +7,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from tiflow.sched.apply.calls import bound, with_spec
 from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.submissions import parse_token, repeated
@@ -108,6 +109,8 @@ def start_job(
         spec_bytes=spec_bytes,
         key=key,
     )
+    if level is Level.SUBMITTED:  # a child has the version of its parent
+        job = with_spec(job, bound(state, spec))
     job = with_deadlines(job, state.now_ms)
     add_job(draft, job)
     return job

@@ -28,6 +28,7 @@ from tiflow.sched.apply.access import (
 )
 from tiflow.sched.apply.apps import delete_app, deploy_app
 from tiflow.sched.apply.archive import add_archive_changes, delete_archived, expire_archived
+from tiflow.sched.apply.calls import rebind_jobs
 from tiflow.sched.apply.checkpoints import release_files, write_checkpoints
 from tiflow.sched.apply.executors import (
     drain_executor,
@@ -98,6 +99,7 @@ from tiflow.sched.state.commands import (
     PruneJobs,
     PutSchedule,
     PutSecret,
+    RebindJobs,
     RecordSteps,
     RegisterExecutor,
     ReleaseFiles,
@@ -328,6 +330,7 @@ HANDLERS: dict[type, Handler] = {
     AskOnce: ask_once,
     RetryTasks: retry_tasks,
     UpdateJob: update_job,
+    RebindJobs: rebind_jobs,
     RewindSchedule: rewind_schedule,
     NoteBuild: note_build,
     RecordSteps: record_steps,

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
+from tiflow.sched.apply.calls import for_retry
 from tiflow.sched.apply.jobs import with_deadlines
 from tiflow.sched.apply.pools import drop_groups
 from tiflow.sched.apply.projects import check_job_fits
@@ -98,7 +99,7 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0, follow_up=None)
     job = replace(job, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
     job = replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt, retry_token=token)
-    draft.jobs[job.id] = with_deadlines(job, state.now_ms)
+    draft.jobs[job.id] = with_deadlines(for_retry(draft, job), state.now_ms)
     draft.add_event(uid, JobEvent("retried"))
     if gone:
         warning = f"children that were deleted or have expired begin again, with the same keys: {', '.join(gone)}"

@@ -9,6 +9,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from tiflow.errors import ResourceExhausted
+from tiflow.sched.apply.calls import is_outdated
 from tiflow.sched.apply.executor_exclusion import record_failed_start, record_success
 from tiflow.sched.apply.limits import record_starts
 from tiflow.sched.state import bitsets
@@ -32,6 +33,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
+from tiflow.spec.calls import version_of
 from tiflow.spec.model import (
     AMOUNT_MAX,
     EXECUTOR_FAULT,
@@ -104,6 +106,8 @@ def _with_uid(state: Tables, command: PlaceTasks) -> tuple[Place, ...]:
         return command.places
     job = state.jobs.get(command.job_id)
     if job is None or job.token != command.token:  # its submission was rejected
+        return ()
+    if version_of(job.spec) != command.version:  # a deploy came first
         return ()
     return tuple(replace(place, uid=job.uid) for place in command.places)
 
@@ -337,7 +341,7 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
     key = (place.uid, place.group)
     job = draft.job(place.uid)
     assert job is not None, f"group {key} has no job"
-    if job.paused:
+    if job.paused or is_outdated(draft.state, job):
         return None
     failures, lost_on = 0, _NO_LOSSES
     cursor = group.cursor
@@ -361,9 +365,10 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
         failures, lost_on = first.failures, first.lost_on
     if not job.started_at_ms:
         draft.add_event(job.uid, JobEvent("started"))
-    if not job.started_at_ms or job.queue_deadline_at_ms:
+    version = version_of(job.spec)
+    if not job.started_at_ms or job.queue_deadline_at_ms or job.version != version:
         started_at_ms = job.started_at_ms or draft.state.wall_ms
-        draft.jobs[job.id] = replace(job, started_at_ms=started_at_ms, queue_deadline_at_ms=0)
+        draft.jobs[job.id] = replace(job, started_at_ms=started_at_ms, queue_deadline_at_ms=0, version=version)
     placement = Placement(
         id=draft.next_placement,
         uid=place.uid,

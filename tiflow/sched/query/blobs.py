@@ -53,6 +53,7 @@ def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:
     """Return the blobs of a job of this state."""
     steps = state.steps.of(job.uid)
     current = [*_attached(all_groups(job.spec)), *steps.blobs.values()]
+    current += _attached(placement.spec for placement in state.placements_of(job.uid) if placement.spec)
     uses: dict[Blob, Use] = {}
     if job.spec.open:
         added = [(group.spec, group.ended) for group in state.groups_of(job) if group.spec is not None]

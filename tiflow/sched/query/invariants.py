@@ -27,7 +27,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.result_table import size_of, unpack
 from tiflow.sched.state.room import blocked_max, room_max
 from tiflow.sched.state.schema import PLAIN_TABLES
-from tiflow.spec.apps import schedule_name
+from tiflow.spec.apps import deployed_work, schedule_name
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.steps import ANY
 
@@ -112,7 +112,8 @@ def _check_group(state: State, group: Group) -> None:
     key = (group.uid, group.name)
     assert 0 <= group.cursor <= group.count, group
     assert group.mod_revision <= state.revision, group
-    if most := state.spec_of(group).placement.max_per_executor:
+    most = state.spec_of(group).placement.max_per_executor
+    if most and not state.jobs[state.job_ids[group.uid]].version:  # a deploy may have lowered it
         assert max(state.tasks_per_executor(*key).values(), default=0) <= most, group
     succeeded = failed = revoked = running = retried = blocked = 0
     for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
@@ -165,7 +166,7 @@ def _check_placement(state: State, placement: Placement) -> None:
         placement
     )
     updated = state.jobs[placement.job_id].outdated_below  # an update may have lowered the number of attempts
-    assert updated or policy.allows_retry(placement.failures), placement
+    assert updated or deployed_work(job.spec) or policy.allows_retry(placement.failures), placement
     assert len(set(placement.lost_on)) < state.bounds.lost_executors_max, placement
     assert placement.attempt > placement.failures + len(placement.lost_on), placement
     executor = state.executors[placement.executor]
@@ -276,6 +277,7 @@ def _check_indexes(state: State) -> None:
     fresh.rebuild_indexes()
     for index in (
         "steps",
+        "following",
         "orphans",
         "job_ids",
         "summary",

@@ -55,7 +55,7 @@ def job_function(job: Job) -> str:
     work = job.spec.groups[0].work
     if not isinstance(work, Python):
         return ""
-    return work.function
+    return work.deployed or work.function
 
 
 def task_state(state: Tables, job: Job, group: str, index: int) -> tuple[TaskState, int, str | None]:

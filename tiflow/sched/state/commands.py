@@ -67,6 +67,12 @@ class SubmitJob(Record, frozen=True, tag=1):
     from_uid: int = 0  #: see `Job.from_uid`
 
 
+class RebindJobs(Record, frozen=True, tag=101):
+    """Move calls by name to the current versions of their apps. Idempotent: only outdated jobs change."""
+
+    uids: tuple[int, ...]
+
+
 class UpdateJob(Record, frozen=True, tag=34):
     """Replace the spec of the job master of a framework job, whose running attempt is outdated from then on. The
     leader has checked that it differs only in fields that may change (`spec.update`). Idempotent by `master`."""
@@ -145,6 +151,7 @@ class PlaceTasks(Record, frozen=True, tag=6):
     job_id: str = ""  #: set if the same log entry submits the job (with `token`); the places then have uid 0
     token: str = ""
     first_id: int = 0  #: no placement gets a lower id from now on, see `keys.first_fence`
+    version: str = ""  #: with `job_id`, for a call by name: the version of the app for which the plan was made
 
 
 class TaskEvent(Record, frozen=True):
@@ -748,6 +755,7 @@ AnyCommand: TypeAlias = (
     | BlockTasks
     | RetryTasks
     | UpdateJob
+    | RebindJobs
     | RewindSchedule
     | NoteBuild
     | RecordSteps

@@ -43,6 +43,7 @@ from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
 from tiflow.spec.apps import deployed_work
+from tiflow.spec.calls import app_key, name_and_version
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
 from tiflow.spec.names import key_of, project_in
 from tiflow.spec.record import Record
@@ -150,7 +151,13 @@ class State(Tables):
         old = self.jobs.pop(job.id, None)  # moves it to the end
         self.jobs[job.id] = job
         self.job_ids[job.uid] = job.id
-        self._count_job(job, _is_active(job) - _is_active(old))
+        if old is None or old.spec is job.spec:
+            self._count_job(job, _is_active(job) - _is_active(old))
+        else:
+            self._count_job(old, -_is_active(old))
+            self._count_job(job, _is_active(job))
+            self._index_constraints(job)
+        self._index_following(old, job)
         if old is None:
             self._charge(job.spec.project, quota.job_bytes(job))
             if job.spec.durable:
@@ -172,6 +179,20 @@ class State(Tables):
         for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms):
             if at_ms and (old is None or at_ms not in _deadlines(old)):
                 heappush(self.deadlines, (at_ms, job.uid))
+
+    def _index_following(self, old: Job | None, job: Job) -> None:
+        if old is not None and old.follows_app:
+            _remove(self.following, _version_key(old), old.uid)
+        if job.follows_app:
+            self.following.setdefault(_version_key(job), {})[job.uid] = None
+
+    def _index_constraints(self, job: Job) -> None:
+        """Update `constrained` for a job whose spec has changed."""
+        for spec in job.spec.groups:
+            if _constrained(spec):
+                self.constrained[job.uid, spec.name] = None
+            else:
+                self.constrained.pop((job.uid, spec.name), None)
 
     def _unindex_end(self, job: Job) -> None:
         del self.finished[bisect_left(self.finished, (job.ended_at_ms, job.uid))]
@@ -392,9 +413,9 @@ class State(Tables):
             if not self.tasks_blocked[executor]:
                 del self.tasks_blocked[executor]
         change -= blocked
-        if not change or (placement.uid, placement.group) not in self.constrained:
+        if not change or not (placement.spec or (placement.uid, placement.group) in self.constrained):
             return
-        resources = self.spec_of(self.groups[placement.uid, placement.group]).resources
+        resources = self.placed_spec(placement).resources
         loads = self.loads.setdefault(executor, {})
         for name, amount in resources.items():
             load = loads.setdefault(name, {})
@@ -624,6 +645,7 @@ class State(Tables):
         for job in in_order:
             self._index_state(job)
             self._count_job(job, _is_active(job))
+            self._index_following(None, job)
             if job.spec.durable:
                 self._index_orphans(job)
         for schedule in self.schedules.values():
@@ -650,7 +672,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "attempt_logs": State._count_attempt_log,
 }
 
-_Key = TypeVar("_Key", int, str, GroupKey)
+_Key = TypeVar("_Key", int, str, tuple[str, str], GroupKey)
 
 
 def _trim(table: dict[_Key, Any], is_old: Callable[[Any], bool]) -> None:
@@ -668,6 +690,10 @@ def _remove(index: dict[_Key, dict[int, None]], key: _Key, id: int) -> None:
 
 def _is_active(job: Job | None) -> bool:
     return job is not None and not job.ended_at_ms
+
+
+def _version_key(job: Job) -> tuple[str, str]:
+    return app_key(job.spec), name_and_version(job.spec)[1]
 
 
 def _is_in_need(group: Group | None) -> bool:

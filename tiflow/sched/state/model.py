@@ -20,7 +20,7 @@ from msgspec import field
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec import names
-from tiflow.spec.apps import AppVersion
+from tiflow.spec.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
@@ -159,6 +159,15 @@ class Job(Record, frozen=True):
     parent: tuple[int, int] | None = None  #: uid of the workflow and its step that this is
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
+    version: str = ""  #: of a call by name: the version of the app in the newest placement
+
+    @property
+    def follows_app(self) -> bool:
+        """Whether this is a call by name whose next attempt uses the current version of its app. A workflow keeps the
+        version in which it has started, and a child keeps the version of its parent."""
+        if self.ended_at_ms or self.closed or deployed_work(self.spec) is None:
+            return False
+        return not (self.spec.durable and (self.started_at_ms or self.parent))
 
     @property
     def kept_until_ms(self) -> Millis:
@@ -279,6 +288,8 @@ class Placement(Record, frozen=True):
     blocked: int = 0  #: bit set, a subset of `left`: tasks that wait for other jobs and hold no slot (BlockTasks)
     stalled: bool = False  #: whether the blocked tasks wait for room for their values instead
     buckets: tuple[Bucket, ...] = ()  #: what each of its tasks has acquired from limits
+    #: the spec with which the tasks were placed, without items, if the job has moved to another version since then
+    spec: GroupSpec | None = None
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""

@@ -158,6 +158,10 @@ class Tables(StateSchema):
         """Return the spec of a group."""
         return group_spec(self.jobs[self.job_ids[group.uid]], group)
 
+    def placed_spec(self, placement: Placement) -> GroupSpec:
+        """Return the spec with which the tasks of a placement run. It may lack the items."""
+        return placement.spec or self.spec_of(self.groups[placement.uid, placement.group])
+
     def project(self, name: str) -> Project:
         """Return a project; with default settings if there is none with this name."""
         return self.projects.get(name) or Project(name)
@@ -255,6 +259,8 @@ class Tables(StateSchema):
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
         #: the number of active jobs that call functions of an app, by the key of the app and by `Program.id`
         self.app_jobs: dict[str, dict[str, int]] = {}
+        #: uids of the jobs with `follows_app`, by the key of their app and their version; in any order
+        self.following: dict[tuple[str, str], dict[int, None]] = {}
         self.schedule_of: dict[int, str] = {}  #: name of the schedule, by uid of a run
         self.with_client: dict[int, None] = {}  #: uids of the jobs that have a `client_ttl_ms`, in any order
         self.finished: list[tuple[Millis, int]] = []  #: sorted (ended_at_ms, uid) of the ended jobs

@@ -1,0 +1,122 @@
+"""Calls by name follow the current version of their app, with all of its options."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from tests.unit.sched.support import Cluster
+from tiflow.master.leader.dispatch import assignment
+from tiflow.python.signatures import parameters_of
+from tiflow.sched.apply.calls import REBIND_JOBS_MAX, due_rebinds
+from tiflow.sched.state.commands import CancelJob, DeployApp, RetryTasks, SubmitJob
+from tiflow.sched.state.model import Job
+from tiflow.spec.apps import AppFunction, AppVersion
+from tiflow.spec.call_options import with_caller_options
+from tiflow.spec.calls import called_group, version_of
+from tiflow.spec.items import items_encode
+from tiflow.spec.limits import LimitSpec, LimitUse
+from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python
+
+
+def send(customer, order=1):
+    pass
+
+
+def deploy(cluster: Cluster, letter: str, name: str = "send", *, durable: bool = False, **fields: Any) -> str:
+    work = Python("m:send", deployed=f"shop/{name}", durable=durable)
+    group = GroupSpec(MASTER_GROUP if durable else "main", work, items=items_encode([{}]), **fields)
+    function = AppFunction("m:send", JobSpec("", (group,), open=durable), parameters_of(send))
+    code = GroupSpec("code", Python("", (".",)), env={"VERSION": letter})
+    known = cluster.state.apps.get("shop")
+    version = AppVersion(letter * 12, code, {name: function})
+    cluster.apply(DeployApp("shop", version, f"{letter}{cluster.state.revision}", known.current.revision if known else 0))
+    return version.id
+
+
+def submission(cluster: Cluster, id: str, count: int = 1, **options: Any) -> SubmitJob:
+    function = cluster.state.apps["shop"].current.version.functions["send"]
+    spec = with_caller_options(replace(function.job, id=id, call=Call(1, keys=(("ada",),))), options)
+    own = replace(spec.groups[0], count=count, items=items_encode([{}] * count))
+    return SubmitJob(replace(spec, groups=(called_group(function, own, spec.call),)), id, cluster.now_ms)
+
+
+def rebind(cluster: Cluster) -> None:
+    while command := due_rebinds(cluster.state):
+        cluster.apply(command)
+
+
+def current(cluster: Cluster, id: str) -> Job:
+    return cluster.state.jobs[id]
+
+
+def test_waiting_tasks_get_the_new_version_while_running_ones_keep_theirs():
+    cluster = Cluster()
+    cluster.register(slots=2, capacity={"cpu": 2_000})
+    old = deploy(cluster, "a", resources={"cpu": 2_000}, timeout_ms=1_000, grace_ms=1)
+    cluster.apply(submission(cluster, "map", 3, timeout=7, env={"MODE": "x"}))
+    (running,) = cluster.schedule()
+
+    new = deploy(cluster, "b", timeout_ms=2_000, grace_ms=2)
+    assert cluster.schedule() == ()
+    rebind(cluster)
+    group = current(cluster, "map").spec.groups[0]
+    assert (group.resources, group.grace_ms, group.timeout_ms) == ({}, 2, 7_000)
+    assert group.env == {"VERSION": "b", "MODE": "x"}
+    assert current(cluster, "map").version == old
+    assert old.encode() in assignment(cluster.state, cluster.state.placements[running.id]).group
+
+    (placed,) = cluster.schedule()
+    assert new.encode() in assignment(cluster.state, placed).group
+    assert current(cluster, "map").version == new
+    cluster.event(running, "succeeded")
+    assert cluster.state.loads == {}
+
+
+def test_a_new_limit_takes_its_keys_from_the_arguments_of_waiting_calls():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    cluster.apply(submission(cluster, "call"))
+    limits = (LimitUse(LimitSpec("c", 1, key="customer"), ("-",)), LimitUse(LimitSpec("o", 1, key="order"), ("-",)))
+    deploy(cluster, "b", limits=limits)
+    rebind(cluster)
+    assert [use.keys for use in current(cluster, "call").spec.groups[0].limits] == [("ada",), ("1",)]
+
+
+def test_a_later_deploy_repairs_a_call_whose_function_was_gone():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    cluster.apply(submission(cluster, "call"))
+    deploy(cluster, "b", "sent")
+    rebind(cluster)
+    assert "shop/send: the app shop has no such function" in current(cluster, "call").spec.call.problem
+    deploy(cluster, "c")
+    rebind(cluster)
+    assert current(cluster, "call").spec.call.problem == ""
+
+
+def test_a_deploy_writes_no_job_and_the_leader_moves_them_in_slices():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    cluster.replies(*(submission(cluster, f"j{number}") for number in range(REBIND_JOBS_MAX + 1)))
+    before = dict(cluster.state.jobs)
+    deploy(cluster, "b")
+    assert cluster.state.jobs == before
+    assert len(due_rebinds(cluster.state).uids) == REBIND_JOBS_MAX
+
+
+def test_a_workflow_keeps_the_version_of_its_start_until_it_is_retried():
+    cluster = Cluster()
+    deploy(cluster, "a", durable=True)
+    job = cluster.apply(submission(cluster, "flow"))
+    started_in = deploy(cluster, "b", durable=True)
+    rebind(cluster)
+    cluster.register()
+    (placement,) = cluster.schedule()
+    newest = deploy(cluster, "c", durable=True)
+    rebind(cluster)
+    assert version_of(current(cluster, "flow").spec) == started_in
+
+    cluster.apply(CancelJob("flow", job.uid))
+    cluster.event(placement, "canceled")
+    cluster.apply(RetryTasks("flow", "retry", job.uid))
+    assert version_of(current(cluster, "flow").spec) == newest

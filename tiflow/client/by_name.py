@@ -1,0 +1,169 @@
+"""Starts the functions of apps by name. Only the name, the arguments and the caller's own options are sent."""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Unpack
+
+from msgspec import msgpack
+
+from tiflow.client import starting, submission
+from tiflow.client.connection import Connection
+from tiflow.client.job import Job
+from tiflow.client.shipping import ship
+from tiflow.client.shipping.refs import Attachments, Packer
+from tiflow.client.shipping.uploads import Upload
+from tiflow.errors import InvalidArgument
+from tiflow.python import pickler
+from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain, json_item
+from tiflow.python.runner import APP_VARIABLE, Function, check_iterables, start_in_thread
+from tiflow.rpc import api
+from tiflow.rpc.own_task import own_task
+from tiflow.spec import names
+from tiflow.spec.apps import check_app_name
+from tiflow.spec.call_options import KEY_PARTS_MAX, KEYS_MAX, argument_keys, check_caller_options
+from tiflow.spec.items import items_count
+from tiflow.spec.json_arguments import json_text
+from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
+from tiflow.spec.options import Options
+
+
+@dataclass(frozen=True)
+class NamedFunction:
+    """A task or a workflow of an app, as `Client.function` returns it.
+
+    Attributes:
+        name: ``APP/FUNCTION``, or ``PROJECT:APP/FUNCTION``.
+    """
+
+    _client: Connection = field(repr=False)
+    name: str
+    _options: Mapping[str, Any] = field(default_factory=dict)
+    _target: str = field(default="", repr=False)  #: see `StartCall.target`
+
+    def options(self, **options: Unpack[Options]) -> "NamedFunction":
+        """Return the same function with options that win over those of the deployed version.
+
+        Raises:
+            TypeError: There is no such option.
+            InvalidArgument: An option is invalid, or only a deploy can set it.
+        """
+        merged = check_caller_options({**self._options, **options})
+        return NamedFunction(self._client, self.name, merged, self._target)
+
+    def start(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
+        """Start a job that makes this call, and return it. Each attempt runs the app's current version.
+
+        If the option `id` names a job that makes the same call with the same arguments, that job is returned.
+
+        Raises:
+            NotFound: The app or the function is not deployed.
+            InvalidArgument: The arguments do not fit the function's signature, or cannot be pickled.
+            AlreadyExists: A job with another function or other arguments has the same `id`.
+            Unavailable, OutcomeUnknown: No leader has answered in time. Repeat the call with ``id=error.job_id``.
+        """
+        with self._upload() as upload:
+            attachments = Attachments()
+            data = encode_plain([list(args), kwargs])
+            if data is not None and len(data) <= INLINE_BYTES_MAX:
+                item = msgpack.Ext(ARGUMENTS, data)
+            else:
+                with pickler.only_importable():
+                    pickled = submission.pickle_item(submission.Arguments(args, kwargs), None, None, Packer(upload))
+                item = call_item(0, attachments.encode(pickled, 0))
+            items = (msgpack.encode([item]),)
+            return self._send(_of_one_call(items, args, kwargs, attachments.result()), upload)
+
+    async def astart(self, /, *args: Any, **kwargs: Any) -> Job[Any]:
+        """Like `start`, without blocking the event loop."""
+        job: Job[Any] = await start_in_thread(self.start, args, kwargs)
+        return job
+
+    def start_map(self, /, *iterables: Iterable[Any], **kwargs: Any) -> Job[list[Any]]:
+        """Start a job that makes a call for each item of the iterables. Each call also gets `kwargs`.
+
+        Raises ValueError if the iterables differ in length, and otherwise as `start`.
+        """
+        check_iterables("start_map", iterables)
+        columns: list[Any] = [items if isinstance(items, Sequence) else [] for items in iterables]
+        sources = [
+            items if items is column else _noting(items, column)
+            for items, column in zip(iterables, columns, strict=True)
+        ]
+        with self._upload() as upload:
+            attachments, packer = Attachments(), Packer(upload, submission.ITEM_BYTES_MAX)
+            with pickler.only_importable():
+                blocks, _ = submission.encode_items(starting.map_items(sources, kwargs), None, packer, attachments)
+            count = items_count(blocks)
+            group = GroupSpec("main", Python("app:function"), count, blocks, attachments=attachments.result())
+            group = ship.with_pages(group, upload)
+            keys = argument_keys((*columns, *([value] for value in kwargs.values())))
+            arguments = api.EncodedArguments(group.items, len(columns), tuple(kwargs), group.attachments, count, keys)
+            return self._send(arguments, upload)
+
+    def start_json(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> Job[Any]:
+        """Like `start`, with JSON values, which the function's type hints convert to dates, dataclasses and so on.
+
+        Raises:
+            TypeError: An argument is not a JSON value. Numbers may also be Decimals.
+            InvalidArgument: An argument does not fit its type hint.
+        """
+        kwargs = dict(kwargs or {})
+        text = json_text([list(args), kwargs]).encode()
+        with self._upload() as upload:
+            if len(text) <= INLINE_BYTES_MAX:
+                return self._send(api.JsonArguments(text), upload)
+            blob = upload.add(text, name="the arguments")
+            items = (msgpack.encode([json_item(blob)]),)
+            attachments = (Attachment(blob, "value", 0, 1),)
+            return self._send(_of_one_call(items, args, kwargs, attachments), upload)
+
+    def _project(self) -> str:
+        """Return the project that the name or the options give; "" for the project of the connection."""
+        of_options = self._options.get("project") or names.project_in(self._options.get("id") or "", "")
+        project = names.project_in(self.name, of_options)
+        if of_options not in ("", project):
+            raise InvalidArgument(f"project = {of_options}: conflicts with the name {self.name}; remove one of them")
+        return project
+
+    def _upload(self) -> Upload:
+        submission.check_imported()
+        return self._client._new_upload(self._project() or self._client.project or DEFAULT_PROJECT)
+
+    def _send(self, arguments: api.EncodedArguments | api.JsonArguments, upload: Upload) -> Job[Any]:
+        upload.flush()
+        name = names.qualified(self.name, self._project())
+        options = {key: value for key, value in self._options.items() if key not in ("id", "project")}
+        own_id = self._options.get("id") or ""
+
+        def request(id: str, token: str, at_ms: int) -> api.StartCall:
+            return api.StartCall(name, arguments, id, token, at_ms, options, not own_id, self._target, own_task())
+
+        return starting.submit(self._client, own_id, request)
+
+
+def _of_one_call(
+    items: tuple[bytes, ...], args: Sequence[Any], kwargs: Mapping[str, Any], attachments: tuple[Attachment, ...]
+) -> api.EncodedArguments:
+    keys = argument_keys([value] for value in (*args, *kwargs.values()))
+    return api.EncodedArguments(items, len(args), tuple(kwargs), attachments, keys=keys)
+
+
+def _noting(items: Iterable[Any], values: list[Any]) -> Iterator[Any]:
+    """Yield the items of an iterator, and keep as many of them in `values` as can have keys."""
+    for item in items:
+        if len(values) <= KEYS_MAX:
+            values.append(tuple(item[: KEY_PARTS_MAX + 1]) if isinstance(item, list) else item)
+        yield item
+
+
+def named_function(client: Connection, function: Function) -> NamedFunction | None:
+    """Return the deployed function that a task or a workflow stands for; None if TIFLOW_APP is not set."""
+    app = os.environ.get(APP_VARIABLE)
+    if not app:
+        return None
+    check_app_name(APP_VARIABLE, names.bare(app))
+    target = f"{function.__module__}:{function.__qualname__}"
+    if function.__module__ == "__main__":  # a module of the app may run as a script
+        target = ""
+    return NamedFunction(client, f"{app}/{function.__name__}", check_caller_options(function.caller_options), target)

@@ -1,0 +1,127 @@
+"""The handler that starts a function of an app by its name. It turns the request into an ordinary submission."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
+from tiflow.master.api.jobs import JobService
+from tiflow.master.context import Context
+from tiflow.master.views.jobs import job_info
+from tiflow.python.encoding import json_item
+from tiflow.rpc import api
+from tiflow.sched.apply.apps import find_app
+from tiflow.sched.state.tables import Tables
+from tiflow.security.principal import Caller
+from tiflow.spec import calls, names
+from tiflow.spec.apps import AppFunction, deployed_work
+from tiflow.spec.call_options import argument_keys, with_caller_options
+from tiflow.spec.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec.model import Call, JobSpec
+from tiflow.views.records import JobInfo
+
+
+class CallService:
+    def __init__(self, context: Context, jobs: JobService) -> None:
+        self._context = context
+        self._jobs = jobs
+
+    async def start_call(self, request: api.StartCall, caller: Caller) -> JobInfo:
+        _ = self._context.leader
+        try:
+            spec = await _spec_of(self._context.state, request)
+        except Rejected:
+            # A refusal must not rest on an outdated state, and a resent request may predate a deploy.
+            state = await self._context.read()
+            earlier = state.jobs.get(request.new_id)
+            if earlier is not None and earlier.token == request.token:
+                return job_info(state, earlier)
+            spec = await _spec_of(state, request)
+        try:
+            submission = api.SubmitJob(spec, request.token, request.token_at_ms, request.waiter)
+            return await self._jobs.submit_job(submission, caller)
+        except AlreadyExists:
+            if request.is_id_generated:
+                raise
+            state, earlier = await self._context.find(await self._context.read(), request.new_id)
+            if _what_is_called(earlier.spec) != _what_is_called(spec):
+                raise
+            return job_info(state, earlier)
+
+
+def _what_is_called(spec: JobSpec) -> object:
+    """Return the function and the arguments of a call by name; None for other jobs."""
+    work = deployed_work(spec)
+    if work is None:
+        return None
+    group = spec.groups[0]
+    return work.deployed, group.items, [attachment for attachment in group.attachments if attachment.stop]
+
+
+async def _spec_of(state: Tables, request: api.StartCall) -> JobSpec:
+    """Return the job for a request. It has no code yet, which keeps its log entry small."""
+    name = names.bare(request.function)
+    function = _find(state, request)
+    arguments = request.arguments
+    if isinstance(arguments, api.JsonArguments):
+        text = arguments.text
+        if len(text) > INLINE_BYTES_MAX:
+            arguments = await offload(lambda: _from_json(name, function, text))
+        else:
+            arguments = _from_json(name, function, text)
+    return _job(request.new_id, name, function, arguments, request.options)
+
+
+def _find(state: Tables, request: api.StartCall) -> AppFunction:
+    key, slash, bare_name = request.function.partition("/")
+    name = names.bare(request.function)
+    if not slash:
+        raise InvalidArgument(f"function = {name[:200]}: must be APP/FUNCTION; `tiflow app list` lists the apps")
+    app = find_app(state, key)
+    try:
+        function = calls.find_function(app.current.version, name)
+    except InvalidArgument as error:
+        if not request.target:
+            raise NotFound(str(error)) from None
+        module = request.target.partition(":")[0]
+        raise NotFound(f"{error} If it is new, list {module} in `modules` and run `tiflow deploy`") from None
+    # An old caller may know the function under the module of an earlier version.
+    known = (release.version.functions.get(bare_name) for release in app.releases)
+    if request.target and not any(one is not None and one.target == request.target for one in known):
+        raise NotFound(
+            f"{name} is {function.target}, but the caller has {request.target}; deploy the caller's function, or "
+            f'write client.function("{name}")'
+        )
+    return function
+
+
+def _from_json(name: str, function: AppFunction, text: bytes) -> api.EncodedArguments:
+    args, kwargs = parse_arguments(text)
+    calls.check_arguments(name, function, Call(len(args), tuple(kwargs)))
+    try:
+        args, kwargs = convert_arguments(function.parameters, args, kwargs)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}: {error}") from None
+    keys = argument_keys([value] for value in (*args, *kwargs.values()))
+    return api.EncodedArguments((msgpack.encode([json_item(text)]),), len(args), tuple(kwargs), keys=keys)
+
+
+def _job(
+    id: str, name: str, function: AppFunction, arguments: api.EncodedArguments, options: Mapping[str, Any]
+) -> JobSpec:
+    if function.is_workflow and arguments.map_count is not None:
+        raise InvalidArgument(f"{name} is a workflow, which has no start_map; start it once for each item")
+    if not all(one.stop and one.role in ("value", "items") for one in arguments.attachments):
+        raise InvalidArgument("attachments: must be the arguments of tasks")
+    call = Call(arguments.positional, arguments.keywords, arguments.keys)
+    calls.check_arguments(name, function, call)
+    is_map = arguments.map_count is not None
+    spec = replace(function.job, id=id, call=call, is_call=not (is_map or function.is_workflow))
+    spec = with_caller_options(spec, options)
+    assert spec.call is not None
+    count = 1 if arguments.map_count is None else arguments.map_count
+    own = replace(spec.groups[0], limits=(), count=count, items=arguments.items, attachments=arguments.attachments)
+    return replace(spec, groups=(calls.called_group(function, own, spec.call),))

@@ -1,0 +1,119 @@
+"""Keeps calls by name on the current version of their app (`tiflow.spec.calls`).
+
+A deploy touches no job. It makes the jobs of the older versions outdated, and the tasks of an outdated job are not
+placed. The leader then moves these jobs to the new version in slices, with `RebindJobs`.
+"""
+
+from itertools import islice
+
+from msgspec.structs import replace
+
+from tiflow.sched.state.commands import RebindJobs
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import Job
+from tiflow.sched.state.tables import Tables
+from tiflow.spec import calls
+from tiflow.spec.apps import AppVersion, deployed_work
+from tiflow.spec.calls import app_key
+from tiflow.spec.model import GroupSpec, JobSpec, Python
+
+REBIND_JOBS_MAX = 200  #: per command, which then takes about 10 ms
+_ATTACHMENT_BYTES = 90  #: encoded size of an attachment
+
+
+def current_version(state: Tables, key: str) -> AppVersion | None:
+    """Return the current version of the app with this key; None if there is no such app."""
+    app = state.apps.get(key)
+    if app is None:
+        return None
+    return app.current.version
+
+
+def _current_id(state: Tables, key: str) -> str:
+    version = current_version(state, key)
+    if version is None:
+        return calls.NO_APP
+    return version.id
+
+
+def bound(state: Tables, spec: JobSpec) -> JobSpec:
+    """Return a call by name with the current version of its app. Other jobs are returned unchanged."""
+    if deployed_work(spec) is None:
+        return spec
+    return calls.bind(spec, current_version(state, app_key(spec)))
+
+
+def with_spec(job: Job, spec: JobSpec) -> Job:
+    """Return a job with the spec of another version. Applying a command never measures a spec, because releases and
+    replicas may encode it differently, so this estimates by how much the size changes."""
+    if spec is job.spec:
+        return job
+    growth = _shared_bytes(spec.groups[0]) - _shared_bytes(job.spec.groups[0])
+    return replace(job, spec=spec, spec_bytes=max(1, job.spec_bytes + growth))
+
+
+def named_child(state: Tables, child: JobSpec, parent: JobSpec) -> JobSpec:
+    """Return a child workflow with its name in the app of its parent, if the parent's version lists it."""
+    if deployed_work(parent) is None or app_key(parent) not in state.apps:
+        return child
+    version = state.apps[app_key(parent)].version(calls.version_of(parent))
+    group = child.groups[0]
+    if version is None or not isinstance(group.work, Python):
+        return child
+    for function in version.functions.values():
+        if function.target == group.work.function:
+            work = replace(group.work, deployed=calls.name_and_version(function.job)[0])
+            return replace(child, groups=(replace(group, work=work),))
+    return child
+
+
+def for_retry(draft: Draft, job: Job) -> Job:
+    """Return a workflow with the version in which a retry continues it. The parent of a child is already drafted."""
+    state = draft.state
+    if job.parent is None:
+        return with_spec(job, bound(state, job.spec))
+    old, new = state.job_of(job.parent[0]), draft.job(job.parent[0])
+    if old is None or new is None or old.spec.groups[0] == new.spec.groups[0]:
+        return job
+    version = None
+    if deployed_work(job.spec) is not None:
+        version = current_version(state, app_key(job.spec))
+    return with_spec(job, calls.follow_parent(job.spec, old.spec.groups[0], new.spec.groups[0], version))
+
+
+def _shared_bytes(group: GroupSpec) -> int:
+    variables = (*group.env.items(), *group.secrets.items())
+    size = _ATTACHMENT_BYTES * len(group.attachments) + sum(len(name) + len(value) for name, value in variables)
+    if group.packages is not None:
+        size += sum(map(len, group.packages.requirements))
+    return size
+
+
+def is_outdated(state: Tables, job: Job) -> bool:
+    """Whether a job must move to the current version of its app before its tasks are placed."""
+    return job.follows_app and calls.name_and_version(job.spec)[1] != _current_id(state, app_key(job.spec))
+
+
+def due_rebinds(state: Tables) -> RebindJobs | None:
+    """Return the command for the next slice of outdated jobs, if there are any."""
+    outdated = (
+        uid for (key, version), uids in state.following.items() if version != _current_id(state, key) for uid in uids
+    )
+    uids = tuple(islice(outdated, REBIND_JOBS_MAX))
+    if not uids:
+        return None
+    return RebindJobs(uids)
+
+
+def rebind_jobs(draft: Draft, command: RebindJobs) -> None:
+    state = draft.state
+    for uid in command.uids:
+        job = draft.job(uid)
+        if job is None or not is_outdated(state, job):
+            continue
+        for placement in state.placements_of(uid):
+            if placement.spec is None:
+                draft.placements[placement.id] = replace(placement, spec=replace(job.spec.groups[0], items=()))
+        draft.jobs[job.id] = with_spec(job, bound(state, job.spec))
+        for group in state.groups_of(job):
+            draft.groups[uid, group.name] = group  # `commit` then updates the indexes that depend on its spec

@@ -1,0 +1,145 @@
+"""The options that the caller of a deployed function gives. They win over the options of every version."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.job_file import JOB_FIELDS, with_job_options
+from tiflow.spec.limit_option import key_of
+from tiflow.spec.model import INLINE_BYTES_MAX, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.options import (
+    CALL_KINDS,
+    FOLLOW_UPS,
+    GROUP_FIELDS,
+    NEED_RETRIES,
+    START,
+    WORKFLOW,
+    check_options,
+    plain,
+    with_call_options,
+)
+
+_OF_THE_APP = ("packages", "working_dir", "inputs", "setup")  #: these belong to the code
+_MERGED = ("env", "secrets", "resources")  #: the caller's entries are added to those of the version
+_PATHS = GROUP_FIELDS | {
+    "limit": "limits",
+    "retries": "retry.attempts",
+    "retry_on": "retry.retry_on",
+    "backoff": "retry.backoff_s",
+    "backoff_max": "retry.backoff_max_s",
+    "cpu": "resources.cpu",
+    "memory": "resources.memory",
+    "gpu": "resources.gpu",
+}
+KEY_PARTS_MAX = 16  #: elements of a tuple that is the key of a limit
+KEYS_MAX = 50_000  #: different keys of one argument of a map; they are stored with the job
+_DEFAULT_JOB = JobSpec("", ())
+
+
+def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Check options as far as that is possible without knowing the function, and return them as JSON values.
+
+    None stays, because it replaces the option of the decorator with the default.
+
+    Raises:
+        TypeError: There is no option with one of the names.
+        InvalidArgument: An option is invalid, or cannot apply to a call by name.
+    """
+    if not options:
+        return {}
+    for name in _OF_THE_APP:
+        if name in options:
+            raise InvalidArgument(
+                f"{name}: does not apply to a call by name; set it in [tool.tiflow] or in the decorator, and deploy"
+            )
+    if "concurrency" in options:
+        raise InvalidArgument("concurrency: belongs to the deployed function; change it with `tiflow limit set`")
+    for name in _MERGED:
+        if name in options and options[name] is None:
+            raise InvalidArgument(f"{name} = None: a call by name can only add entries; remove it")
+    given = check_options(options, START._replace(is_retried=True))
+    for name in FOLLOW_UPS:
+        if name in given:
+            given[name] = plain(given[name])
+            if not isinstance(given[name], str | list | dict):
+                raise InvalidArgument(
+                    f"{name}: must be a URL, a command as a list, or a dict, in a call by name; name a workflow in "
+                    "the decorator instead"
+                )
+    return dict.fromkeys(options.keys() & START.options) | given
+
+
+def with_caller_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
+    """Apply the caller's job options to the job of a deployed function, and record the others in `JobSpec.call`.
+
+    Raises:
+        InvalidArgument: An option is unknown or invalid, or does not apply to this function.
+    """
+    if not options:
+        return spec
+    given = _checked(spec, options)
+    for name in sorted(options.keys() - given.keys()):
+        if name in JOB_FIELDS or name in FOLLOW_UPS:
+            field = JOB_FIELDS.get(name, name)
+            spec = replace(spec, **{field: getattr(_DEFAULT_JOB, field)})
+    spec = with_job_options(spec, given, None)
+    return replace(spec, call=recorded(spec.call or Call(), options, given))
+
+
+def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
+    for name in ("id", "project"):
+        if name in options:
+            raise InvalidArgument(f"{name}: is not one of the options here, but a field of the request")
+    try:
+        options = check_caller_options(options)
+    except TypeError as error:
+        raise InvalidArgument(f"options: {error}") from None
+    if spec.durable:
+        return check_options(options, WORKFLOW)
+    has_retries = spec.groups[0].retry.attempts not in (None, 1)
+    return check_options(options, START._replace(is_retried=has_retries and "retries" not in options))
+
+
+def recorded(call: Call, options: Mapping[str, Any], given: Mapping[str, Any]) -> Call:
+    """Return a call with the caller's options. `given` has the checked values of those that are not None."""
+    paths = {name for name in options if name in FOLLOW_UPS}
+    for name in options:
+        if name in _MERGED:
+            paths.update(f"{name}.{key}" for key in given.get(name, ()))
+        elif name in _PATHS:
+            paths.add(_PATHS[name])
+    if "retries" in options and "retries" not in given:
+        paths.update(_PATHS[name] for name in NEED_RETRIES)
+    overrides = None
+    if not CALL_KINDS.keys().isdisjoint(options):
+        own = {name: value for name, value in given.items() if name not in _OF_THE_APP}
+        overrides = with_call_options(GroupSpec("overrides", Python("app:function")), own, None)
+    return replace(call, explicit=tuple(sorted(paths)), overrides=overrides)
+
+
+def argument_keys(columns: Iterable[Sequence[Any]]) -> tuple[tuple[str, ...], ...]:
+    """Return `Call.keys` for the values that each argument has in the tasks. The caller does not know which
+    arguments are keys, and a later version may choose others, so every argument that can be a key gets one."""
+    return tuple(map(_column_keys, columns))
+
+
+def _column_keys(values: Sequence[Any]) -> tuple[str, ...]:
+    if len(values) > KEYS_MAX or any(map(_is_large, values)):
+        return ()
+    try:
+        keys = tuple(map(key_of, values))
+    except (InvalidArgument, ValueError, ArithmeticError):
+        return ()
+    if len(set(keys)) == 1:
+        return keys[:1]
+    return keys
+
+
+def _is_large(value: object) -> bool:
+    if isinstance(value, bytes):
+        return len(value) > INLINE_BYTES_MAX
+    if not isinstance(value, list | tuple):
+        return False
+    return len(value) > KEY_PARTS_MAX or any(isinstance(part, list | tuple) for part in value)

@@ -1,0 +1,201 @@
+"""Calls by name: jobs that call a function of an app, in whichever version is current. Decision 69 has the reasons.
+
+What the caller has sent never changes: the name (`Python.deployed`), the arguments (the items), and `JobSpec.call`.
+Everything else in the job's group comes from one version of the app, and `bind` replaces all of it at once. So code
+never runs with the options of another version.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.apps import AppFunction, AppVersion, deployed_work, with_code
+from tiflow.spec.limits import LimitUse
+from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, Call, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.names import key_of
+from tiflow.spec.signatures import match_arguments, signature_text, suggest
+
+NO_APP = "deleted"  #: stands in for the version of a call whose app does not exist
+
+
+def name_and_version(spec: JobSpec) -> tuple[str, str]:
+    """Return APP/FUNCTION and the version of a call by name."""
+    work = deployed_work(spec)
+    assert work is not None, f"job {spec.id} is not a call by name"
+    return work.deployed, work.program.id
+
+
+def version_of(spec: JobSpec) -> str:
+    """Return the version of a call by name; "" for any other job."""
+    work = deployed_work(spec)
+    if work is None:
+        return ""
+    return work.program.id
+
+
+def app_key(spec: JobSpec) -> str:
+    """Return the key of the app of a call by name."""
+    return key_of(spec.project, name_and_version(spec)[0].partition("/")[0])
+
+
+def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False) -> JobSpec:
+    """Return a call by name with the code and the options of a version; None means that the app does not exist.
+
+    This never fails. If the version cannot run the call, `Call.problem` says why, and the next attempt fails with
+    that error. Until then, another deploy can still repair the call.
+    """
+    name, _ = name_and_version(spec)
+    call = spec.call or Call()
+    if version is None:
+        problem = f"{name}: the app is not deployed anymore; deploy it, and retry the job"
+        return _with_problem(spec, call, NO_APP, problem)
+    try:
+        function = find_function(version, name)
+        _check_fits(spec, call, name, function, is_child=is_child)
+        group = with_code(called_group(function, spec.groups[0], call), version)
+    except InvalidArgument as error:
+        problem = f"{error}. The call was made for another version than {version.id}; deploy a fix, and retry the job"
+        return _with_problem(spec, call, version.id, problem)
+    follow_ups: dict[str, Any] = {
+        key: getattr(function.job, key) for key in ("on_failure", "on_success") if key not in call.explicit
+    }
+    if call.problem:
+        spec = replace(spec, call=replace(call, problem=""))
+    return replace(spec, groups=(group,), **follow_ups)
+
+
+def find_function(version: AppVersion, name: str) -> AppFunction:
+    """Return the function APP/FUNCTION of a version. Raises InvalidArgument."""
+    app, _, bare_name = name.partition("/")
+    function = version.functions.get(bare_name)
+    if function is None:
+        remedy = suggest(bare_name, sorted(version.functions), "functions")
+        raise InvalidArgument(f"{name[:200]}: the app {app} has no such function; {remedy}")
+    return function
+
+
+def check_arguments(name: str, function: AppFunction, call: Call) -> None:
+    """Raise InvalidArgument unless the function takes arguments with these positions and names."""
+    try:
+        match_arguments(function.parameters, call.positional, call.keywords)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}{signature_text(function.parameters)[:300]}: {error}") from None
+
+
+def _check_fits(spec: JobSpec, call: Call, name: str, function: AppFunction, *, is_child: bool) -> None:
+    if spec.durable != function.is_workflow:
+        raise InvalidArgument(f"{name}: was changed from a task to a workflow, or the reverse")
+    # A follow-up gets its cause only if it has a parameter, and a child gets its arguments from its parent's code.
+    if spec.groups[0].cause is None and not is_child:
+        check_arguments(name, function, call)
+
+
+def _with_problem(spec: JobSpec, call: Call, version_id: str, problem: str) -> JobSpec:
+    group = spec.groups[0]
+    assert isinstance(group.work, Python)
+    group = replace(group, work=replace(group.work, program=Program(version_id)))
+    return replace(spec, groups=(group,), call=replace(call, problem=problem))
+
+
+def called_group(function: AppFunction, own: GroupSpec, call: Call) -> GroupSpec:
+    """Return the group of a function with the tasks of `own` and the caller's options, but still without code.
+
+    Raises:
+        InvalidArgument: The arguments lack the key of a limit.
+    """
+    declared = function.job.groups[0]
+    of_tasks = tuple(attachment for attachment in own.attachments if attachment.stop)
+    group = replace(
+        declared, count=own.count, items=own.items, attachments=(*declared.attachments, *of_tasks), cause=own.cause
+    )
+    if call.overrides is not None:
+        for path in call.explicit:
+            group = _with_override(group, call.overrides, path)
+    if "limits" in call.explicit:  # the option `limit` does not replace the option `concurrency`
+        own_names = (function.target, name_and_version(function.job)[0])
+        group = replace(
+            group, limits=(*group.limits, *(use for use in declared.limits if use.limit.name in own_names))
+        )
+    if group.limits:
+        group = replace(group, limits=tuple(_with_keys(use, function, own, call) for use in group.limits))
+    retry = group.retry.with_defaults(DURABLE_RETRY if function.is_workflow else DEFAULT_RETRY)
+    if (retry.backoff_s or 0) > (retry.backoff_max_s or 0) and "retry.backoff_max_s" not in call.explicit:
+        retry = replace(retry, backoff_max_s=retry.backoff_s)
+    if retry == group.retry:
+        return group
+    return replace(group, retry=retry)
+
+
+def _with_keys(use: LimitUse, function: AppFunction, own: GroupSpec, call: Call) -> LimitUse:
+    name = use.limit.key
+    if not name or not own.count:
+        return use
+    if call == Call(explicit=call.explicit, overrides=call.overrides):  # a child has only the keys that it was given
+        for earlier in own.limits:
+            if earlier.limit.key == name and earlier.keys:
+                return replace(use, keys=earlier.keys)
+    matched = [parameter.name for parameter in match_arguments(function.parameters, call.positional, call.keywords)]
+    if name in matched:
+        keys = dict(zip(matched, call.keys, strict=False)).get(name, ())
+    else:
+        defaults = (parameter.default_key for parameter in function.parameters if parameter.name == name)
+        keys = tuple(key for key in defaults if key is not None)
+    if not keys:
+        raise InvalidArgument(
+            f"argument {name}: is the key of the limit {use.limit.name}, so it must be a string, a number, a UUID, a "
+            "date or a short tuple of these; a map with keys can have at most 50,000 items"
+        )
+    return replace(use, keys=keys)
+
+
+def _with_override(group: GroupSpec, overrides: GroupSpec, path: str) -> GroupSpec:
+    """Copy a field, or a part of a field, from the caller's options."""
+    field, _, part = path.partition(".")
+    if field not in GroupSpec.__struct_fields__:
+        return group  # it is a field of the job
+    value = getattr(overrides, field)
+    if part:
+        value = _with_part(getattr(group, field), value, part)
+    return replace(group, **{field: value})
+
+
+def _with_part(whole: Any, given: Any, part: str) -> Any:
+    if not isinstance(whole, Mapping):
+        return replace(whole, **{part: getattr(given, part)})
+    merged = {key: value for key, value in whole.items() if key != part}
+    if part in given:
+        merged[part] = given[part]
+    return dict(sorted(merged.items()))
+
+
+def follow_parent(child: JobSpec, old: GroupSpec, new: GroupSpec, version: AppVersion | None) -> JobSpec:
+    """Return a child workflow for the version to which a retry has moved its parent, from the group `old` to `new`.
+
+    A child that the app does not list keeps the options of its decorator, because no version has recorded them.
+    """
+    group = child.groups[0]
+    assert isinstance(group.work, Python)
+    assert isinstance(new.work, Python)
+    if group.work.deployed:
+        child = bind(child, version, is_child=True)
+        group = child.groups[0]
+        group = replace(group, env=new.env | group.env, secrets=new.secrets | group.secrets)
+        return replace(child, groups=(group,))
+    inherited = {
+        name: getattr(new, name) for name in ("packages", "setup") if getattr(group, name) == getattr(old, name)
+    }
+    group = replace(
+        group,
+        work=replace(group.work, path=new.work.path, program=new.work.program),
+        files=new.files,
+        attachments=(
+            *(one for one in new.attachments if not one.stop),
+            *(one for one in group.attachments if one.stop),
+        ),
+        env=new.env | dict(sorted(group.env.items() - old.env.items())),
+        secrets=new.secrets | dict(sorted(group.secrets.items() - old.secrets.items())),
+        **inherited,
+    )
+    return replace(child, groups=(group,))

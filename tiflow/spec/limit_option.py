@@ -1,0 +1,212 @@
+"""`tiflow.Limit`, the option `limit`, and the keys of limits."""
+
+import numbers
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, asdict, dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+from msgspec import json, msgpack
+from msgspec.structs import replace
+
+from tiflow.base.arguments import check_type
+from tiflow.base.values import duration_ms, show
+from tiflow.errors import InvalidArgument
+from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_limit, short_key
+from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.rules import check_fields
+
+_FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str}
+_RATE = re.compile(r"(\d{1,9}) ?/ ?(\d[\d.]*)?([a-z]+)")
+_ITEM_KEY = re.compile(r"\{item(?:\.([^{}]+))?\}")
+
+
+@dataclass(frozen=True)
+class Limit:
+    """A named cap on concurrency or rate, which holds for all clients, jobs and executors of a project.
+
+    With neither `concurrency` nor `rate`, it refers to a limit that exists.
+
+    Example::
+
+        per_customer = tiflow.Limit("per-customer", concurrency=1, rate="10/s", key="customer")
+
+        @tiflow.task(limit=per_customer)
+        def send_invoice(customer, order): ...
+
+    Args:
+        name: The name, which is unique in the project.
+        concurrency: Number of attempts that may run at the same time.
+        rate: Number of attempts that may start in any window, as in ``"10/s"``, ``"100/m"`` or ``"5/10s"``.
+        key: Name of a parameter of the function. Each value of that argument has a counter of its own. In commands
+            and job files, the key is ``"{item}"`` or ``"{item.FIELD}"``.
+
+    Raises:
+        InvalidArgument: An argument is invalid.
+    """
+
+    name: str
+    _: KW_ONLY
+    concurrency: int | None = None
+    rate: str | None = None
+    key: str | None = None
+
+    def __post_init__(self) -> None:
+        parse_limits(as_table(self), "Limit")
+
+
+def as_table(limit: Limit) -> dict[str, Any]:
+    """Return a limit as a job file would have it."""
+    return {name: value for name, value in asdict(limit).items() if value is not None}
+
+
+def parse_rate(text: str, key: str) -> Rate:
+    """Parse a rate such as "10/s" or "5/10s". Raises InvalidArgument."""
+    match = _RATE.fullmatch(text)
+    if match is None:
+        raise InvalidArgument(f'{key} = {show(text)}: must be starts per duration, such as "10/s" or "5/10m"')
+    count, amount, unit = match.groups()
+    rate = Rate(int(count), duration_ms(f"{amount or 1}{unit}", key, 1, WINDOW_MS_MAX))
+    check_fields(rate, f"{key}.")
+    return rate
+
+
+def parse_limits(value: Any, key: str) -> tuple[LimitSpec, ...]:
+    """Parse the option `limit`: a name, a table, or a list of these. Raises InvalidArgument."""
+    entries = value if isinstance(value, list) else [value]
+    return tuple(_parse_limit(entry, key) for entry in entries)
+
+
+def _parse_limit(entry: str | Mapping[str, Any], key: str) -> LimitSpec:
+    table: Mapping[str, Any] = {"name": entry} if isinstance(entry, str) else entry
+    for name, value in table.items():
+        if name not in _FIELDS:
+            raise InvalidArgument(f"{key}.{name[:80]}: is not known; the names are {', '.join(_FIELDS)}")
+        check_type(f"{key}.{name}", value, _FIELDS[name])
+    if not table.get("name"):
+        raise InvalidArgument(f'{key}.name: is missing; give the limit a name, such as "mail"')
+    if table.get("concurrency") == 0:
+        raise InvalidArgument(f"{key}.concurrency = 0: must be at least 1; `tiflow limit set` can pause a limit")
+    rate = None
+    if "rate" in table:
+        rate = parse_rate(table["rate"], f"{key}.rate")
+    limit = LimitSpec(table["name"], table.get("concurrency", 0), rate, table.get("key", ""))
+    check_limit(limit, f"{key}.")
+    return limit
+
+
+def with_limits(group: GroupSpec, given: Mapping[str, Any]) -> GroupSpec:
+    """Return a group with the checked options `limit` and `concurrency`. Its new limits have no keys yet.
+
+    `concurrency` is a limit with the name of the function. A command has no such name, so its limit has the name "",
+    and belongs to the group.
+    """
+    own_name = group.work.function if isinstance(group.work, Python) else ""
+    named = [use for use in group.limits if use.limit.name != own_name]
+    own = [use for use in group.limits if use.limit.name == own_name]
+    if "limit" in given:
+        named = [LimitUse(limit) for limit in parse_limits(given["limit"], "limit")]
+    if "concurrency" in given:
+        own = [LimitUse(LimitSpec(own_name, given["concurrency"]))]
+    return replace(group, limits=(*named, *own))
+
+
+# ---- keys
+
+
+def key_of(value: object, source: str = "the key") -> str:
+    """Return the key for the value of an argument, or for an item. `source` names the value in errors.
+
+    Equal values have equal keys in every process, and a value has the key of its usual JSON form. So 42 and "42"
+    share a counter, as they must if one comes from Python and the other from a line of a file.
+
+    Raises:
+        InvalidArgument: The type of the value has no reliable text.
+    """
+    return short_key(_text_of(value, source))
+
+
+def _text_of(value: Any, source: str) -> str:
+    if isinstance(value, Enum):
+        return _text_of(value.value, source)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if value is None:
+        return "null"
+    if isinstance(value, numbers.Integral):
+        return str(int(value))
+    if isinstance(value, float | Decimal):
+        return _number_text(value)
+    if isinstance(value, datetime) and value.tzinfo is not None:
+        value = value.astimezone(UTC)
+    if isinstance(value, date | UUID | bytes):
+        return json.encode(value).decode().strip('"')
+    if isinstance(value, PurePath):
+        return value.as_posix()
+    if isinstance(value, tuple | list):
+        return json.encode([_text_of(part, source) for part in value]).decode()
+    raise InvalidArgument(
+        f"{source}: a value of the type {type(value).__name__} cannot be the key of a limit; pass a string, a "
+        "number, a UUID, a date or a tuple of these, such as the id of the object"
+    )
+
+
+def _number_text(number: float | Decimal) -> str:
+    approximate = float(number)
+    if approximate.is_integer():
+        return str(int(number))
+    return repr(approximate)
+
+
+def with_keys(group: GroupSpec, rows: Sequence[tuple[str, ...]]) -> GroupSpec:
+    """Return a group with keys. Each task has a row, with a key for each limit of the group that has keys."""
+    if not group.limits:
+        return group
+    columns = zip(*rows, strict=True)
+    uses = []
+    for use in group.limits:
+        keys: tuple[str, ...] = ()
+        if use.limit.key:
+            keys = next(columns, ())
+        if len(set(keys)) == 1:
+            keys = keys[:1]
+        uses.append(replace(use, keys=keys))
+    return replace(group, limits=tuple(uses))
+
+
+def with_item_keys(group: GroupSpec) -> GroupSpec:
+    """Return a command or a group of a job file with the keys that its items give it. Raises InvalidArgument."""
+    limits = [use.limit for use in group.limits if use.limit.key]
+    if not limits:
+        return group
+    fields = [_field_of(limit) for limit in limits]
+    if group.items_from:  # the keys follow when the items have been read
+        return group
+    if group.count and not group.items:
+        raise InvalidArgument(f"limit.key = {show(limits[0].key)}: needs items; add them, or remove the key")
+    items = (item for block in group.items for item in msgpack.decode(block))
+    rows = [tuple(_item_key(item, index, field) for field in fields) for index, item in enumerate(items)]
+    return with_keys(group, rows)
+
+
+def _field_of(limit: LimitSpec) -> str | None:
+    """Return the field of the items that is the key of a limit; None if the whole item is the key."""
+    match = _ITEM_KEY.fullmatch(limit.key)
+    if match is None:
+        raise InvalidArgument(
+            f'limit.key = {show(limit.key)}: must be "{{item}}" or "{{item.FIELD}}" in commands and job files'
+        )
+    return match[1]
+
+
+def _item_key(item: Any, index: int, field: str | None) -> str:
+    if field is None:
+        return key_of(item, f"items[{index}]")
+    if not isinstance(item, dict) or field not in item:
+        raise InvalidArgument(f"items[{index}]: has no field {field}, which is the key of a limit; add it")
+    return key_of(item[field], f"items[{index}].{field}")
