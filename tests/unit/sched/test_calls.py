@@ -29,7 +29,9 @@ def deploy(cluster: Cluster, letter: str, name: str = "send", *, durable: bool =
     code = GroupSpec("code", Python("", (".",)), env={"VERSION": letter})
     known = cluster.state.apps.get("shop")
     version = AppVersion(letter * 12, code, {name: function})
-    cluster.apply(DeployApp("shop", version, f"{letter}{cluster.state.revision}", known.current.revision if known else 0))
+    cluster.apply(
+        DeployApp("shop", version, f"{letter}{cluster.state.revision}", known.current.revision if known else 0)
+    )
     return version.id
 
 

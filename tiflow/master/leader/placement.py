@@ -167,6 +167,7 @@ class Placer:
     def next_start_ms(self) -> int | None:
         """Return the log time at which a rate next allows a waiting task to start; None: there is no such time."""
         return None if self._is_paused() else self._scans.limits.next_ms()
+
     async def rebind(self) -> bool:
         """Move a slice of outdated calls to the current versions of their apps. Return whether there were any."""
         command = due_rebinds(self._machine.state)
