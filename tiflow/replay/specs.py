@@ -16,6 +16,7 @@ from tiflow.spec.call_options import recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, Call, Files, GroupSpec, JobSpec, Python
+from tiflow.spec.validate import check_starts_at_once
 
 
 def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
@@ -48,7 +49,10 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
         own = {name: given[name] for name in workflow.caller_options if name in given}
         call = recorded(Call(), workflow.caller_options, own)
     group = _group(attempt.spec, replace(work, deployed=""), given)
-    return job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
+    spec = job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
+    if id:
+        check_starts_at_once(spec, "a child workflow", "call tiflow.sleep first, or start the workflow in a task")
+    return spec
 
 
 def _group(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:

@@ -110,6 +110,7 @@ _OWN_KEYS = [field.replace("_", "-") for field in TasksFile.__struct_fields__]
 #: the options that become one field of a job, and that field
 JOB_FIELDS = {
     "id": "id",
+    "unique": "unique",
     "project": "project",
     "priority": "priority",
     "labels": "labels",
@@ -159,6 +160,8 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
         InvalidArgument: The content is invalid.
     """
     _check_all_keys(tree, path)
+    if "delay" in tree:
+        tree = tree | {"delay": plain(tree["delay"])}  # TOML has times
     decoder(JobFile)  # for threads
     try:
         file = msgspec.convert(tree, JobFile)
@@ -229,6 +232,9 @@ def with_job_options(
 ) -> JobSpec:
     """Return a job with the job options among `given`. `at` names the job file. Raises InvalidArgument."""
     spec = replace(spec, **{field: parsed(given, name) for name, field in JOB_FIELDS.items() if name in given})
+    if "delay" in given:
+        delay_ms, start_at_ms = parsed(given, "delay")
+        spec = replace(spec, delay_ms=delay_ms, start_at_ms=start_at_ms)
     for name in FOLLOW_UPS:
         if name in given:
             key = _key(at, name)

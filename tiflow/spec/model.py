@@ -48,6 +48,9 @@ DAY_MS = DAY_S * 1_000
 CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
 KEEP_MS_MAX = 3_650 * DAY_MS
+DELAY_MS_MAX = 3_650 * DAY_MS
+START_AT_MS_MAX = 253_402_214_400_000  #: the last day of the year 9999, after which Python has no dates
+UNIQUE_CHARS_MAX = 256
 KEEP_WARM_MS = 600_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
@@ -435,9 +438,9 @@ class JobSpec(Record, frozen=True):
     labels: Annotated[dict[str, str], Length(0, LABELS_MAX)] = {}  #: free text for finding the job
     #: the job fails as soon as this many tasks have failed after their last retry; with 0, all tasks run
     max_failures: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
-    #: time limit from the submission to the end of the job; 0 means unlimited
+    #: time limit from the submission, or from the end of its delay, to the end of the job; 0 means unlimited
     job_timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
-    #: time limit from the submission to the first placement of a task; 0 means unlimited
+    #: time limit from the same time to the first placement of a task; 0 means unlimited
     queue_timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
     #: how long the job is kept after its end; None: as `[archive]` in the settings of the masters says
     keep_ms: Annotated[Millis | None, Between(0, KEEP_MS_MAX)] = None
@@ -450,6 +453,12 @@ class JobSpec(Record, frozen=True):
     on_success: "JobSpec | None" = None  #: job that starts when this one has finished
     is_call: bool = False  #: whether the job is one call, whose only item has the arguments; see `is_map`
     call: Call | None = None  #: of a call by name; None also stands for one without arguments and options
+    #: time from the submission until the job may start; 0: none
+    delay_ms: Annotated[Millis, Between(0, DELAY_MS_MAX)] = 0
+    #: instead of `delay_ms`: the time before which the job does not start; 0: none
+    start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
+    #: a submission joins the job of its project that has this key and has not ended, if there is one; "": none
+    unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
 
     @property
     def framework(self) -> bool:

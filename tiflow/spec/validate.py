@@ -71,6 +71,8 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
         raise InvalidField("id", "is derived from the id of the job that it follows; remove it", spec.id)
     if spec.project not in (DEFAULT_PROJECT, project):
         raise InvalidField("project", "must be that of the job that it follows; remove it", spec.project)
+    if spec.unique:
+        raise InvalidField("unique", "does not apply to a follow-up, which starts once; remove it", spec.unique)
     if spec.client_ttl_ms or spec.is_pool:
         raise InvalidField("open", "submitted calls cannot follow a job, because they need a client")
     for group in spec.groups:
@@ -100,6 +102,10 @@ def _check_one(spec: JobSpec) -> None:
             raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
         if spec.call.overrides is not None:
             check_group(replace(spec.call.overrides, limits=()))  # they get their keys from the arguments
+    if spec.delay_ms and spec.start_at_ms:
+        raise InvalidField("delay", "must be either a duration or a time")
+    if spec.framework or spec.is_pool or spec.client_ttl_ms:
+        check_starts_at_once(spec, "a long-running job or submitted calls", "remove it")
     _check_framework(spec)
     _check_durable(spec)
     _check_after(spec.groups, places)
@@ -108,6 +114,14 @@ def _check_one(spec: JobSpec) -> None:
     if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
         reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
         raise InvalidField("max_failures", reason, 1)
+
+
+def check_starts_at_once(spec: JobSpec, place: str, remedy: str) -> None:
+    """Raise InvalidField if the job has `delay` or `unique`, which do not apply to `place`."""
+    if spec.delay_ms or spec.start_at_ms:
+        raise InvalidField("delay", f"does not apply to {place}; {remedy}")
+    if spec.unique:
+        raise InvalidField("unique", f"does not apply to {place}; {remedy}", spec.unique)
 
 
 def check_regex_count(groups: Sequence[GroupSpec]) -> None:

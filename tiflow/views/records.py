@@ -134,8 +134,9 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
-    #: paused, dependency, quota (of slots), limit, room, backoff, secret, step (of a workflow) or job-master,
-    #: if `held` is set; otherwise executors if none can run a task now, or placement if tasks are about to be placed
+    #: paused, delay, dependency, quota (of slots), limit, room, backoff, secret, step (of a workflow) or
+    #: job-master, if `held` is set; otherwise executors if none can run a task now, or placement if tasks are about
+    #: to be placed
     cause: str = ""
     reason: str = ""  #: the main reason, without the group and the number of its tasks
     waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
@@ -180,6 +181,8 @@ class JobInfo(Struct, frozen=True):
     #: the newest report of the running task, workflow or job master. None if there is none, and for jobs with several
     #: tasks, whose reports are in `TaskInfo.progress`
     progress: Progress | None = None
+    start_at_ms: Millis | None = None  #: end of the `delay` of the job; None if it had none
+    unique: str = ""  #: the option `unique` of the job
 
     @property
     def durable(self) -> bool:

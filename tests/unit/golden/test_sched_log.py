@@ -66,6 +66,7 @@ from tiflow.sched.state.commands import (
     RecordSteps,
     RegisterExecutor,
     ReleaseFiles,
+    ReleaseJobs,
     RerunLost,
     ResealSecrets,
     RestoreJob,
@@ -495,7 +496,17 @@ class Recorder:
         if step % 10 == 7:
             self.propose(PauseSchedule("tick", False, self.now_ms + 1_000))
 
+    def defer_jobs(self) -> None:
+        """Leave a delayed job in the state, let another submission join it, and release a second one."""
+        spec = JobSpec("later", (GroupSpec("g", Command(("true",))),), start_at_ms=1 << 45, unique="key")
+        for one in (spec, replace(spec, id="joins"), JobSpec("soon", spec.groups, delay_ms=1)):
+            self.propose(SubmitJob(one, f"token-{one.id}", self.now_ms))
+        self.now_ms += 1
+        self.propose(ReleaseJobs((self.machine.state.jobs["soon"].uid,)), CancelJob("soon"))
+
     def run_step(self, step: int) -> None:
+        if step == 20:
+            self.defer_jobs()
         self.fire(step)
         state, random = self.machine.state, self.random
         targets = {executor.uid: 150 for executor in state.executors.values()}

@@ -9,9 +9,8 @@ from tests.support.replica import context_of
 from tests.unit.master.test_full_queue import Stage
 from tiflow.master.api.jobs import JobService
 from tiflow.rpc import api
-from tiflow.sched.apply.jobs import new_groups
 from tiflow.sched.state.commands import CancelJob, SubmitJob, TaskEvent, TaskEvents
-from tiflow.sched.state.model import Job
+from tiflow.sched.state.model import Job, new_groups
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 

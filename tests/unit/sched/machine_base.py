@@ -151,7 +151,7 @@ class Base(RuleBasedStateMachine):
         replies = self.machine.apply(entry)
         if not any(map(is_explicit, admitted)):
             after = self.outcomes()
-            for uid in before.keys() & self.machine.state.job_ids.keys():
+            for uid in before.keys() & self.machine.state.job_states.keys():
                 assert after.get(uid) == before[uid], "only a retry or an update changes a job that has ended"
         for at, reply in rejected.items():
             admitted.insert(at, commands[at])
@@ -182,7 +182,8 @@ class Base(RuleBasedStateMachine):
 
     @property
     def jobs(self) -> list[Job]:
-        return list(self.machine.state.jobs.values())
+        state = self.machine.state
+        return [*state.jobs.values(), *state.deferred.written_after(0)]
 
     @property
     def alive(self) -> list[Executor]:

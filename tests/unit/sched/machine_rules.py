@@ -27,7 +27,6 @@ from tests.unit.sched.machine_base import (
 from tests.unit.sched.support import THREE_ATTEMPTS
 from tiflow.errors import NotFound
 from tiflow.sched.apply.admission import BOUNDS
-from tiflow.sched.apply.jobs import new_groups
 from tiflow.sched.plan.duties import due, recalled
 from tiflow.sched.plan.planner import first_places
 from tiflow.sched.query.tasks import job_state
@@ -66,7 +65,7 @@ from tiflow.sched.state.commands import (
     UndrainExecutor,
     UpdateJob,
 )
-from tiflow.sched.state.model import JOB_TERMINAL, Job, JobState, Placement, Schedule
+from tiflow.sched.state.model import JOB_TERMINAL, Job, JobState, Placement, Schedule, new_groups
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, RetryPolicy
 
 

@@ -11,7 +11,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply import machine
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
-from tiflow.sched.state import quota, step_table
+from tiflow.sched.state import deferred, quota, step_table
 from tiflow.sched.state.commands import (
     FORMAT,
     AnyCommand,
@@ -135,6 +135,7 @@ def formats(annotation: Any, outer: tuple[type, ...] = ()) -> set[int]:
 
 
 SIZES = {"JOB_BYTES": 10_240, "GROUP_BYTES": 1_024, "CHUNK_BYTES": 1_024, "ROW_BYTES": 300, "RECORD_BYTES": 200}
+SIZES |= {"DEFERRED_BYTES": 500, "TEMPLATE_BYTES": 400}
 IMPORTED = """
 import ast, re, sys
 import tiflow.sched.apply.machine
@@ -156,7 +157,7 @@ def test_apply_uses_no_limit_of_the_release():
 
 def test_the_sizes_of_records_are_a_part_of_the_format():
     """Masters whose sizes differ would disagree about whether a command fits a quota."""
-    found = vars(quota) | vars(step_table)
+    found = vars(quota) | vars(step_table) | vars(deferred)
 
     assert {name: found[name] for name in SIZES} == SIZES
 

@@ -301,7 +301,7 @@ def test_deadlines_of_deleted_jobs_are_dropped(cluster):
         cluster.apply(CancelJob(f"j{number}"))
         cluster.apply(DeleteJob(f"j{number}"))
 
-    assert len(cluster.state.deadlines) <= 100
+    assert len(list(cluster.state.deadlines)) == 1
 
 
 # Helpers and documentation.

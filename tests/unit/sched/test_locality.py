@@ -10,11 +10,10 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
 from tiflow.master.leader.sampling import Sampler, near_data, waiting_groups
-from tiflow.sched.apply.jobs import new_groups
 from tiflow.sched.plan.locality import Holders, no_holders
 from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.state.commands import FORMAT, Place, PlaceTasks, SetFormat
-from tiflow.sched.state.model import Job
+from tiflow.sched.state.model import Job, new_groups
 from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec, PlacementPolicy, Selector
 
 MIB = 1 << 20

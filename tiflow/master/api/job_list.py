@@ -115,7 +115,7 @@ class _Search:
 
     def _current(self, uid: int) -> JobInfo | None:
         job = self._state.job_of(uid)
-        if job is None or self._state.summary.states[uid] not in self._states:
+        if job is None or self._state.job_states[uid] not in self._states:
             return None
         matches = self._matches(
             job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms, job_function(job)

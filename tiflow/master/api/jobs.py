@@ -30,7 +30,7 @@ from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
 from tiflow.sched.apply.calls import bound
 from tiflow.sched.apply.dependencies import why_not
-from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, new_groups, runs_again
+from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, runs_again
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
@@ -46,7 +46,7 @@ from tiflow.sched.state.commands import (
     UpdateJob,
 )
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job
+from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job, Submission, new_groups
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.rules import is_generated_id
@@ -146,16 +146,24 @@ class JobService:
         if isinstance(job, Job):
             leader.pool_leases.begin(job)
         spec = command.spec
-        if self._context.state.has_waiting() or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
+        state = self._context.state
+        if (
+            state.has_waiting()
+            or job.uid in state.deferred
+            or spec.client_ttl_ms
+            or spec.job_timeout_ms
+            or spec.queue_timeout_ms
+        ):
             leader.wake()
         return await self.submitted_info(job)
 
     async def submitted_info(self, job: Submitted | ArchivedJob) -> JobInfo:
         """Return the answer to a submission. After a repeated one, the job may be archived or deleted."""
+        job_id = job.joined_id if isinstance(job, Submission) and job.joined_id else job.id
         try:
-            return job_info(*await self._context.find(self._context.state, job.id, job.uid))
+            return job_info(*await self._context.find(self._context.state, job_id, job.uid))
         except (NotFound, Unavailable):
-            return JobInfo(job.id, job.uid)
+            return JobInfo(job_id, job.uid)
 
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)

@@ -81,7 +81,7 @@ class OverviewService:
             jobs=state.job_counts(principal.projects),
             executors=executors,
             slots=slots,
-            tasks_waiting=sum(one.waiting for name, one in state.usage.items() if principal.sees(name)),
+            tasks_waiting=sum(count for name, count in state.tasks_due().items() if principal.sees(name)),
             metadata=MetadataInfo(**self._storage.status()),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
             cluster_id=self._context.raft.cluster_id,
@@ -112,7 +112,9 @@ class OverviewService:
 
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
         own = state.summaries(principal.projects)
-        lists = (one.uids.get(name, []) for one in own for name in ("waiting", "running"))
+        lists = [one.uids.get(name, []) for one in own for name in ("waiting", "running")]
+        if state.deferred:  # a million delayed jobs must not hide the others
+            lists += [uids for level in state.queues.values() for name, uids in level.items() if principal.sees(name)]
         awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
         oldest = {uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own))}
         uids = [*sorted(short := self._without_room(state, principal)), *sorted(oldest - short)]
@@ -166,14 +168,17 @@ def _stopped_jobs(state: State, principal: Principal) -> list[Problem]:
 
 
 def _is_suspended(state: State, uid: int) -> bool:
-    """Whether this is a workflow that needs no executor now. Thousands of them must not hide other jobs."""
+    """Whether this is a workflow or a deferred job that needs no executor now. Thousands of them must not hide other
+    jobs."""
+    if uid in state.deferred:
+        return True
     return uid in state.steps.jobs and not state.queued_groups(uid) and uid not in state.of_job
 
 
 def _progress_ms(state: State, job: JobInfo) -> int:
-    """Return the time of the submission, or of the newest change of a step."""
+    """Return the time from which the job could start, or of the newest change of a step."""
     step = next(reversed(state.steps.of(job.uid).steps.values()), None)
-    return max(step.began_at_ms, step.ended_at_ms) if step else job.submitted_at_ms
+    return max(step.began_at_ms, step.ended_at_ms) if step else job.start_at_ms or job.submitted_at_ms
 
 
 def _end_ms(job: JobInfo) -> int:

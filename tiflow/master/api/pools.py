@@ -97,7 +97,7 @@ class PoolService:
         if (archived := await self._context.archived("", uid)) is None:
             raise NotFound(f"job with uid {uid} not found: it was deleted")
         (job,) = archived.jobs.values()
-        return PoolInfo(archived.summary.states[uid], job.failure, ())
+        return PoolInfo(archived.job_states[uid], job.failure, ())
 
     def _pool_info(self, job: Job, kept: tuple[str, ...] = ()) -> PoolInfo:
         state = self._context.state

@@ -75,7 +75,7 @@ class ProjectService:
         state, archive = self._context.state, self._context.archive
         if archive is None:
             raise Unavailable("this master is no longer the leader; try again")
-        in_state = [(state.job_ids[uid], uid) for summary in state.summaries((project,)) for uid in summary.states]
+        in_state = [(job.id, job.uid) for job in state.jobs.values() if job.spec.project == project]
         await self._delete(in_state, caller)
         if archive.has_jobs:
             await self._delete_stored(archive, project, caller)

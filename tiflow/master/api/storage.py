@@ -184,9 +184,10 @@ class StorageService:
                 return
             until, names = state.archived, set(state.checkpoints.files)
             jobs = [job for job in state.jobs.values() if not job.ended_at_ms]
+            deferred = state.deferred.examples()
             owners = deployed(state)
             with self._values.kept(names):
-                wanted = await for_backup.wanted_blobs(state, jobs, owners)
+                wanted = await for_backup.wanted_blobs(state, jobs, owners, deferred)
                 with for_backup.leased(self._context.leader.blobs.catalog, filter(wanted.get, wanted)):
                     async for part in _state_parts(head, slices):
                         yield part

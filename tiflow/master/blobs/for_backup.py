@@ -13,7 +13,7 @@ from tiflow.master.archive.backup_blobs import Download
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc.to_peers import Channels
-from tiflow.sched.query.blobs import Use, deployed_blobs, job_blobs
+from tiflow.sched.query.blobs import Use, deployed_blobs, job_blobs, template_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import App, Job, Schedule
 from tiflow.spec.blobs import Key
@@ -21,7 +21,9 @@ from tiflow.spec.blobs import Key
 HOLDERS_WAIT_S = 0.1
 
 
-async def wanted_blobs(state: State, jobs: Iterable[Job], deployed: Iterable[Schedule | App]) -> dict[Key, bool]:
+async def wanted_blobs(
+    state: State, jobs: Iterable[Job], deployed: Iterable[Schedule | App], deferred: Iterable[tuple[Job, int]]
+) -> dict[Key, bool]:
     """Return the blobs of these unfinished jobs, schedules and apps, and whether each blob is indispensable.
 
     The state changes while it is read, so the blobs of calls that have ended are included: such a call may still be
@@ -30,6 +32,8 @@ async def wanted_blobs(state: State, jobs: Iterable[Job], deployed: Iterable[Sch
     wanted: dict[Key, bool] = {}
     async for owner in in_slices(deployed):
         wanted |= dict.fromkeys(deployed_blobs(owner), True)
+    async for example, _ in in_slices(deferred):
+        wanted |= dict.fromkeys(template_blobs(example), True)
     async for job in in_slices(jobs):
         for key, use in job_blobs(state, job).items():
             wanted[key] = wanted.get(key, False) or use == Use.ACTIVE

@@ -27,6 +27,7 @@ from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.rebalancing import Rebalancing
 from tiflow.master.leader.registration import Registration
+from tiflow.master.leader.releaser import Releaser
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
 from tiflow.master.leader.session_reader import SessionReader
@@ -82,8 +83,15 @@ class Leader:
         self.dispatcher = Dispatcher(term, faults, identity, secrets, traces)
         self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
         self.rebalancing = Rebalancing(replica.machine, replica.proposer, self.placer, self.dispatcher)
+        self._releaser = Releaser(term)
         self._loop = SchedulingLoop(
-            term, self.leases, self.pool_leases, ScheduleRunner(term, self.items), self.placer, self.dispatcher
+            term,
+            self.leases,
+            self.pool_leases,
+            ScheduleRunner(term, self.items),
+            self.placer,
+            self.dispatcher,
+            self._releaser,
         )
 
         # from the executors to the state
@@ -114,6 +122,7 @@ class Leader:
     def _loops(self) -> Iterator[Coroutine[Any, Any, NoReturn]]:
         """Yield the loops of a term. A loop that returned would end the term, so their type forbids it."""
         yield self._loop.run()
+        yield self._releaser.run()
         yield self.leases.grant()
         yield self._block_tasks()
         yield self.members.run()

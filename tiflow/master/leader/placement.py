@@ -111,7 +111,7 @@ class Placer:
         state, now_ms, keys = self._machine.state, self._proposer.now_ms(), self._dispatcher.keys
         job = state.job_of(uid)
         full = self._full_executors().get(job.spec.project, ()) if job else ()
-        return explain(state, uid, now_ms, self.targets(), self._backlog, keys, full)
+        return explain(state, uid, now_ms, self.targets(), self._backlog, keys, full, self._proposer.wall_ms())
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state

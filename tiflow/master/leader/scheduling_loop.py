@@ -19,6 +19,7 @@ from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.leader.executor_leases import ExecutorLeases
 from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
+from tiflow.master.leader.releaser import Releaser
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.term import Term
 from tiflow.sched.apply.admission import BOUNDS
@@ -54,6 +55,7 @@ class SchedulingLoop:
         schedules: ScheduleRunner,
         placer: Placer,
         dispatcher: Dispatcher,
+        releaser: Releaser,
     ) -> None:
         self._term = term
         self._machine = term.machine
@@ -63,6 +65,7 @@ class SchedulingLoop:
         self._schedules = schedules
         self._placer = placer
         self._dispatcher = dispatcher
+        self._releaser = releaser
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._wake_s = 0.0
         self._limits_s = 0.0
@@ -87,11 +90,11 @@ class SchedulingLoop:
                 await self._proposer.propose_internal(progress)
             state = self._machine.state
             now_ms = self._proposer.now_ms()
-            for command in due(state, self._leases.expired(), now_ms, self._pool_leases.expired(state)):
-                try:
-                    await self._propose_duty(command)
-                except Internal as error:  # the next round retries it; continue with the others
-                    log.error("command_failed", command=command, reason=str(error))
+            duties = due(state, self._leases.expired(), now_ms, self._pool_leases.expired(state))
+            if expired := [command for command in duties if isinstance(command, ExpireJob)]:
+                await asyncio.gather(*map(self._try_duty, expired))  # they share a log entry
+            for command in duties[len(expired) :]:
+                await self._try_duty(command)
             await self._schedules.fire_due()
             if (
                 state.steps.timers
@@ -106,6 +109,7 @@ class SchedulingLoop:
             self._dispatcher.send_ended_jobs()
             self._dispatcher.send_access()
             self._placer.times.prune(state)
+            self._releaser.wake()
             has_rebound = await self._placer.rebind()
             if await self._placer.place(now_ms) or has_rebound:
                 await asyncio.sleep(0)
@@ -158,11 +162,17 @@ class SchedulingLoop:
             waits.append(fire_ms / 1_000)
         if (timers := self._machine.state.steps.timers) and self._term.clocks.is_trusted():
             waits.append((timers[0][0] - self._proposer.wall_ms()) / 1_000)
-        if self._machine.state.orphans:
+        if self._machine.state.orphans or any(self._machine.state.deadlines.between((), (now_ms + 1,))):
             waits.append(0.0)
         if (delay_ms := restore_delay_ms(self._machine.state, self._leases, now_ms)) > 0:
             waits.append(delay_ms / 1_000)
         await self._term.wakeup.wait(max(min(waits), WAIT_MIN_S))
+
+    async def _try_duty(self, command: object) -> None:
+        try:
+            await self._propose_duty(command)
+        except Internal as error:  # the next round retries it; continue with the others
+            log.error("command_failed", command=command, reason=str(error))
 
     async def _propose_duty(self, command: object) -> None:
         if isinstance(command, ExpireExecutor):

@@ -102,6 +102,7 @@ async def write_executor_groups(
     demands = Demands(state, groups, wall_ms)
     async for uid in in_slices(demands.jobs()):
         demands.add(uid)
+    demands.add_deferred()
     loads = demands.loads({uid for uid, session in sessions.items() if session.unhealthy})
     for field, text in (
         ("executors", "Executors that are alive"),

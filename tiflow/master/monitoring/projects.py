@@ -71,8 +71,9 @@ class ProjectMetrics:
         page.histogram("tiflow_task_wait_seconds", "Time from ready to placed", waits, "project")
 
     def write_gauges(self, page: MetricsPage, state: Tables) -> None:
-        waiting = {name: state.usage_of(name).waiting for name in self._labeled}
-        waiting[OTHER] = sum(one.waiting for one in state.usage.values()) - sum(waiting.values())
+        due = state.tasks_due()
+        waiting = {name: due[name] for name in self._labeled}
+        waiting[OTHER] = due.total() - sum(waiting.values())
         page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", waiting, "project")
         running = {name: state.usage_of(name).running for name in self._labeled}
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())

@@ -95,7 +95,7 @@ class WorkMetrics:
         group = state.groups[key]
         if group.spec is not None or group_spec(job, group).after:  # it became ready under an earlier leader
             return None
-        return state.wall_ms - job.submitted_at_ms
+        return state.wall_ms - (job.start_at_ms or job.submitted_at_ms)
 
     def _count_events(self, draft: Draft, command: commands.TaskEvents) -> None:
         state = draft.state

@@ -54,6 +54,8 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         is_map=job.spec.is_map,
         function=job_function(job),
         version=job.version,
+        start_at_ms=job.start_at_ms or None,
+        unique=job.spec.unique,
     )
 
 

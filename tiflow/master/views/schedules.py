@@ -1,12 +1,11 @@
 """Converts schedules to the values that clients see."""
 
 from collections.abc import Iterable
-from itertools import chain
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.sched.apply.schedules import runs_of
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import JOB_TERMINAL, ArchivedJob, JobState, Schedule
+from tiflow.sched.state.model import ArchivedJob, Schedule
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import Millis
 from tiflow.spec.notifications import kind_of
@@ -31,7 +30,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         runs=tuple(
             RunInfo(
                 run.id,
-                run.state if isinstance(run, ArchivedJob) else state.summary.states[run.uid],
+                run.state if isinstance(run, ArchivedJob) else state.job_states[run.uid],
                 run.submitted_at_ms,
                 run.ended_at_ms or None,
             )
@@ -50,7 +49,6 @@ async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...
     """Return the uids of the active runs of a deleted schedule. `overlap` of its successor must see them."""
     if name in state.schedules or project not in state.summary_of:
         return ()
-    lists = [uids for key, uids in state.summary_of[project].uids.items() if JobState(key) not in JOB_TERMINAL]
-    jobs = (state.job_of(uid) async for uid in in_slices(list(chain(*lists))))
-    found = sorted([job.uid async for job in jobs if job and schedule_of(job.id) == name])
+    jobs = in_slices(list(state.jobs.values()))  # runs are not deferred
+    found = sorted([job.uid async for job in jobs if not job.ended_at_ms and schedule_of(job.id) == name])
     return tuple(found[-state.bounds.schedule_runs_max :])

@@ -79,7 +79,14 @@ from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
-from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
+from tiflow.spec.validate import (
+    check_group,
+    check_job,
+    check_regex_count,
+    check_resources,
+    check_size,
+    check_starts_at_once,
+)
 
 #: The bounds of this release. Its leader writes them into the state if the state has other ones.
 BOUNDS = Bounds()
@@ -258,6 +265,7 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
     if child is not None:
         if not child.durable:
             raise InvalidField("child", "must be a workflow")
+        check_starts_at_once(child, "a child workflow", "remove it")
         _check_secrets(state, replace(child, project=project))
         return replace(command, spec_bytes=_check_new(child))
     return command
@@ -274,6 +282,7 @@ def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
         Length(1, CRON_CHARS_MAX).check("cron", command.cron)
         Between(1, 1 << 53).check("next_at_ms", command.next_at_ms)
     check_job(replace(command.spec, id=command.name))
+    check_starts_at_once(command.spec, "a schedule", "use cron and overlap instead")
     for group in all_groups(command.spec):
         check_sent(group)
     known = state.schedules.get(command.name)

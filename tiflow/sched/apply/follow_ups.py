@@ -8,7 +8,7 @@ from itertools import chain, islice
 
 from msgspec.structs import replace
 
-from tiflow.sched.apply.jobs import add_job, with_deadlines
+from tiflow.sched.apply.jobs import add_job, with_delay
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import FollowUp, Job, JobState, ResultRow, Schedule, job_state
@@ -78,7 +78,7 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key
     spec = replace(spec, id=id, project=project, groups=tuple(replace(one, cause=cause) for one in spec.groups))
     # no client has an empty token; the size of the whole spec is an upper bound that the leader has measured
     job = Job(id, uid, spec, "", state.wall_ms, mod_revision=uid, spec_bytes=owner.spec_bytes, key=key)
-    add_job(draft, with_deadlines(job, state.now_ms))
+    add_job(draft, with_delay(job, state))
     return FollowUp(cause.state, id, uid)
 
 

@@ -1,11 +1,11 @@
 """Handlers that submit, pause, resume, cancel, expire and delete jobs, and that rerun tasks whose result was lost."""
 
-from collections.abc import Iterator
 from typing import TypeAlias
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.values import show
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from tiflow.sched.apply.calls import bound, with_spec
 from tiflow.sched.apply.limits import check_limits
@@ -19,6 +19,7 @@ from tiflow.sched.state.commands import (
     DeleteJob,
     ExpireJob,
     PauseJob,
+    ReleaseJobs,
     RerunLost,
     ResumeJob,
     SubmitJob,
@@ -34,6 +35,7 @@ from tiflow.sched.state.model import (
     Retry,
     Submission,
     job_state,
+    new_groups,
 )
 from tiflow.sched.state.quota import GROUP_BYTES, JOB_BYTES, Level
 from tiflow.sched.state.tables import Tables
@@ -41,7 +43,7 @@ from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import JobSpec, KeptResult, Millis
 
-Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
+Submitted: TypeAlias = Job | Submission  #: a Submission if it has joined a job, or if its job has left the state
 
 
 def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
@@ -59,6 +61,8 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
         return existing
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
+    if spec.unique and (joined := _join(draft, spec, token)):
+        return joined
     if isinstance(command, TriggerSchedule):  # the id of the run has the time of the request, so a repeat changes it
         key = derive_key(state.origin, spec.project, "trigger", command.name, token)
     else:
@@ -67,6 +71,26 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     client, number = parse_token(token, job.id)
     draft.submissions[client] = Submission(client, number, job.id, job.uid, state.now_ms)
     return job
+
+
+def _join(draft: Draft, spec: JobSpec, token: str) -> Submission | None:
+    """Let a submission join the job that has its key. Return None if the submission needs a job of its own.
+
+    No job gets the id of a submission that has joined. So that id is remembered: a caller who repeats it after a
+    timeout must not start the work again, even if the joined job has ended meanwhile.
+    """
+    state = draft.state
+    earlier, holder = state.joins.get(spec.id), holder_of_key(state, spec)
+    if earlier is not None and state.now_ms - earlier.at_ms <= state.bounds.submit_window_ms:
+        return earlier
+    is_taken = spec.id in state.jobs or spec.id in state.archived_jobs.uids
+    if holder is None or (is_taken and holder.id != spec.id):
+        return None
+    client, number = parse_token(token, spec.id)
+    joined = draft.submissions[client] = Submission(client, number, spec.id, holder.uid, state.now_ms, holder.id)
+    if holder.id != spec.id:
+        draft.joins[spec.id] = joined
+    return joined
 
 
 def id_is_taken(job_id: str) -> AlreadyExists:
@@ -111,9 +135,19 @@ def start_job(
     )
     if level is Level.SUBMITTED:  # a child has the version of its parent
         job = with_spec(job, bound(state, spec))
-    job = with_deadlines(job, state.now_ms)
+    job = with_delay(job, state)
     add_job(draft, job)
     return job
+
+
+def with_delay(job: Job, state: Tables) -> Job:
+    """Set the end of the delay and the deadlines of a new job. The deadlines count from the end of the delay."""
+    start_at_ms = job.spec.start_at_ms
+    if job.spec.delay_ms:
+        start_at_ms = job.submitted_at_ms + job.spec.delay_ms
+    if start_at_ms <= state.wall_ms:
+        return with_deadlines(job, state.now_ms)
+    return with_deadlines(replace(job, start_at_ms=start_at_ms), state.now_ms + start_at_ms - state.wall_ms)
 
 
 def with_deadlines(job: Job, now_ms: Millis) -> Job:
@@ -123,6 +157,27 @@ def with_deadlines(job: Job, now_ms: Millis) -> Job:
         deadline_at_ms=now_ms + job.spec.job_timeout_ms if job.spec.job_timeout_ms else 0,
         queue_deadline_at_ms=now_ms + job.spec.queue_timeout_ms if job.spec.queue_timeout_ms else 0,
     )
+
+
+def holder_of_key(state: Tables, spec: JobSpec) -> Job | None:
+    """Return the unfinished job that has the `unique` key of this spec; None: there is none."""
+    uid = state.unique.get(spec.project, {}).get(spec.unique)
+    return None if uid is None else state.job_of(uid)
+
+
+def check_may_run_again(state: Tables, job: Job) -> None:
+    """Raise an error if a job that has ended must not run now, or if its project has no room for it."""
+    holder = holder_of_key(state, job.spec)
+    if holder is not None and holder.uid != job.uid:
+        raise FailedPrecondition(
+            f"job {job.id} cannot run again now, because job {holder.id} has the same key "
+            f"(unique = {show(job.spec.unique)}) and has not ended; wait for that job, or cancel it"
+        )
+    if job.start_at_ms > state.wall_ms and not job.started_at_ms:
+        raise FailedPrecondition(
+            f"job {job.id} was stopped during its delay, and a retry would run it too early; start a new job"
+        )
+    check_job_fits(state, job.spec)
 
 
 def add_job(draft: Draft, job: Job, kind: JobEventKind = "submitted") -> None:
@@ -137,10 +192,17 @@ def add_job(draft: Draft, job: Job, kind: JobEventKind = "submitted") -> None:
             draft.touched[job.uid] = None  # an empty group has ended, and perhaps the job
 
 
-def new_groups(job: Job) -> Iterator[Group]:
-    """Yield the groups of a new job in their initial state."""
-    for position, group in enumerate(job.spec.groups):
-        yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
+def release_jobs(draft: Draft, command: ReleaseJobs) -> None:
+    state = draft.state
+    for uid in command.uids:
+        job = state.deferred.job(uid)
+        if job is None or job.paused or job.start_at_ms > state.wall_ms or uid in draft.released:
+            continue
+        draft.released.add(uid)
+        if job.start_at_ms:  # log time may have fallen behind the wall clock during a long delay
+            job = with_deadlines(job, max(1, state.now_ms - (state.wall_ms - job.start_at_ms)))
+        draft.jobs[job.id] = job
+        expire_job(draft, ExpireJob(uid))  # when many jobs expire together, the leader is behind with them
 
 
 def cancel_job(draft: Draft, command: CancelJob) -> None:
@@ -219,7 +281,7 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     if not may_rerun(job, command):
         return
     if job.ended_at_ms:
-        check_job_fits(state, job.spec)
+        check_may_run_again(state, job)
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
     rerun = row.rerun_bits

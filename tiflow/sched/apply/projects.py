@@ -66,6 +66,7 @@ def _begin_deletion(draft: Draft, name: str) -> None:
     draft.starts.update((bucket, None) for bucket in state.starts if bucket[0] in draft.limits)
     draft.apps.update((key, None) for key, app in state.apps.items() if app.project == name)
     draft.submissions.update((client, None) for client in state.submissions if project_in(client) == name)
+    draft.joins.update((job_id, None) for job_id in state.joins if project_in(job_id) == name)
     draft.access = replace(
         access,
         tokens=tuple(_without_project(token, name, state.wall_ms) for token in access.tokens),

@@ -5,8 +5,10 @@ from collections.abc import Collection
 from itertools import chain, islice
 from operator import itemgetter
 
+from msgspec.structs import replace
+
 from tiflow.errors import AlreadyExists, FailedPrecondition
-from tiflow.sched.apply.jobs import add_job, with_deadlines
+from tiflow.sched.apply.jobs import add_job, holder_of_key, with_delay
 from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state.checkpoint_table import CheckpointChange
@@ -95,7 +97,7 @@ def prune_jobs(draft: Draft, command: PruneJobs) -> int:
 
 
 def has_had_jobs(state: Tables) -> bool:
-    return bool(state.jobs or state.pruned_total or state.deleted or state.persisted)
+    return bool(state.job_states or state.pruned_total or state.deleted or state.persisted)
 
 
 def restore_job(draft: Draft, command: RestoreJob) -> None:
@@ -121,6 +123,8 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
             return
         raise AlreadyExists(f"job {command.spec.id} already exists")
     spec, uid = command.spec, state.revision
+    if holder_of_key(state, spec):  # the database had not learned that one of the two jobs had ended
+        spec = replace(spec, unique="")
     if spec.project != DEFAULT_PROJECT and spec.project not in state.projects:
         # without its project, a job could neither store a large value nor start a child or a follow-up
         draft.projects[spec.project] = Project(spec.project, mod_revision=uid)
@@ -137,7 +141,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         key=command.key,
         failures_reported=command.failures_reported,
     )
-    add_job(draft, with_deadlines(job, state.now_ms), "restored")
+    add_job(draft, with_delay(job, state), "restored")
     _restore_submission(draft, job.token, job.id, uid)
 
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.sched.apply.jobs import find_job, with_deadlines
-from tiflow.sched.apply.projects import check_job_fits, check_rows_fit
+from tiflow.sched.apply.jobs import check_may_run_again, find_job, with_deadlines
+from tiflow.sched.apply.projects import check_rows_fit
 from tiflow.sched.apply.step_retry import retry_durable
 from tiflow.sched.apply.tasks import failed_bits
 from tiflow.sched.state import bitsets
@@ -45,7 +45,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         _check_selection(job, groups, command)
         return _start_waiting(draft, job, groups, command)
     _check_ended(job, groups, command, state.bounds.retried_failures_max)
-    check_job_fits(state, job.spec)
+    check_may_run_again(state, job)
     job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, follow_up=None)
     job = with_deadlines(job, state.now_ms)
     again = 0

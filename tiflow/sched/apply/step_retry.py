@@ -12,9 +12,8 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply.calls import for_retry
-from tiflow.sched.apply.jobs import with_deadlines
+from tiflow.sched.apply.jobs import check_may_run_again, with_deadlines
 from tiflow.sched.apply.pools import drop_groups
-from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -36,7 +35,7 @@ def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
         )
     if job.done:
         raise FailedPrecondition(f"job {job.id} has finished; submit it again")
-    check_job_fits(state, job.spec)
+    check_may_run_again(state, job)
     continue_with_children(draft, job, command.token)
     return draft.jobs[job.id]
 

@@ -341,7 +341,7 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
     key = (place.uid, place.group)
     job = draft.job(place.uid)
     assert job is not None, f"group {key} has no job"
-    if job.paused or is_outdated(draft.state, job):
+    if job.paused or job.uid in draft.state.deferred or is_outdated(draft.state, job):
         return None
     failures, lost_on = 0, _NO_LOSSES
     cursor = group.cursor

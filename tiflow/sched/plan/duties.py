@@ -4,7 +4,6 @@ from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 from itertools import islice
 from operator import add
-from typing import TypeVar
 
 from msgspec.structs import astuple
 
@@ -25,8 +24,7 @@ from tiflow.sched.state.quota import Level, shortage
 from tiflow.spec.model import MASTER_GROUP, Millis
 from tiflow.spec.steps import Need
 
-T = TypeVar("T", Millis, tuple[Millis, int])
-
+EXPIRED_AT_ONCE = 40
 ORPHANS_AT_ONCE = 100
 TIMERS_AT_ONCE = 200
 NEEDS_AT_ONCE = 100  #: per project
@@ -43,9 +41,8 @@ def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Ite
         now_ms: Log time at which the commands will be applied, or earlier.
         gone: Uids of jobs whose client has sent nothing for its TTL.
     """
-    reached, _ = _split(state.deadlines, (now_ms + 1, 0))
-    late = {uid: None for at_ms, uid in reached if state.is_deadline(at_ms, uid)}
-    expire_jobs: list[AnyCommand] = [ExpireJob(uid) for uid in sorted(late)]
+    reached = islice(state.deadlines.between((), (now_ms + 1,)), EXPIRED_AT_ONCE)
+    expire_jobs: list[AnyCommand] = [ExpireJob(uid) for uid in sorted({uid for _, uid in reached})]
     clients_gone: list[AnyCommand] = [
         CloseGroups(uid, f"its client is gone: no request for {job.spec.client_ttl_ms} ms")
         for uid in sorted(gone)
@@ -113,28 +110,25 @@ def needs_client(job: Job) -> bool:
 
 def next_due_ms(state: State, now_ms: Millis) -> Millis | None:
     """Return the log time of the next retry, or deadline of a job or drain, after `now_ms`; None: there is none. The
-    time of a retry is rounded up to ALARM_STEP_MS; a deadline may be one that its job no longer has.
+    time of a retry is rounded up to ALARM_STEP_MS.
 
     Tasks that are already due are not included: they wait for a free slot, and the leader plans whenever one becomes
     free. O(times that have passed since the state was last written).
     """
-    _, alarms = _split(state.alarms, now_ms + 1)
-    _, deadlines = _split(state.deadlines, (now_ms + 1, 0))
+    alarms = _first_from(state.alarms, now_ms + 1)
+    deadlines = state.deadlines.first(now_ms + 1) or ()
     drains = (drain.deadline_at_ms for drain in state.drains.values() if drain.deadline_at_ms > now_ms)
-    return min([*alarms, *(at_ms for at_ms, _ in deadlines), *drains], default=None)
+    return min([*alarms, *deadlines[:1], *drains], default=None)
 
 
-def _split(heap: Sequence[T], limit: T) -> tuple[list[T], list[T]]:
-    """Return the entries of a heap that are less than `limit`, and some of the others, which include the least of
-    them."""
-    below: list[T] = []
-    beyond: list[T] = []
+def _first_from(heap: Sequence[Millis], limit: Millis) -> list[Millis]:
+    """Return some of the entries of a heap that are not less than `limit`, which include the least of them."""
+    beyond = []
     ahead = [0] if heap else []
     while ahead:
         i = ahead.pop()
         if heap[i] < limit:
-            below.append(heap[i])
             ahead += [child for child in (2 * i + 1, 2 * i + 2) if child < len(heap)]
         else:
             beyond.append(heap[i])
-    return below, beyond
+    return beyond

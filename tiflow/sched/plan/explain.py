@@ -9,9 +9,11 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
+from tiflow.base.terminal import span
 from tiflow.base.values import show_duration
 from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input, why_not
+from tiflow.sched.apply.job_events import append_events
 from tiflow.sched.apply.jobs import start_job
 from tiflow.sched.apply.limits import describe_bucket, use_limits
 from tiflow.sched.apply.tasks import fresh_runs
@@ -47,6 +49,7 @@ def explain(
     depth: Depth = lambda uid, group: UNLIMITED,
     keys: Container[str] | None = None,
     full: Collection[str] = (),
+    wall_ms: Millis = 0,
 ) -> Iterator[Explanation]:
     """Yield an explanation for each group of a job that has waiting tasks; none if the job is unknown. Each costs
     O(executors), the first one also O(placements), so the caller may do other work between two of them.
@@ -56,11 +59,16 @@ def explain(
         uid: Uid of the job.
         now_ms, targets, depth, keys: See `plan`.
         full: Uids of the executors on which the files of the job's project take too much of the disk.
+        wall_ms: The wall clock; by default its time at the newest log entry.
     """
     job = state.job_of(uid)
     if job is None:
         return
     groups = [group for group in state.groups_of(job) if group.waiting]
+    delay_ms = job.start_at_ms - (wall_ms or state.wall_ms)
+    if delay_ms > 0 and uid in state.deferred and not job.paused:
+        yield from (_explain_delay(group, delay_ms) for group in groups[:1])
+        return
     for_steps = {group.name: group for group in groups if not job.paused and _awaits_step(state, group)}
     others = [group for group in groups if group.name not in for_steps]
     if others:  # first, because these may be stuck
@@ -86,6 +94,24 @@ def explain_no_room(group: Group, reason: str) -> Explanation:
         cause="room",
         reason=reason,
         waits_for="room",
+    )
+
+
+def _explain_delay(group: Group, delay_ms: Millis) -> Explanation:
+    left = span(delay_ms / 1_000)
+    reason = f"the job is delayed, and starts in {left}"
+    return Explanation(
+        group.name,
+        group.waiting,
+        group.count,
+        held=reason,
+        executors=0,
+        filters=(),
+        candidates=0,
+        summary=reason,
+        cause="delay",
+        reason=reason,
+        waits_for=f"its delay (starts in {left})",
     )
 
 
@@ -128,6 +154,8 @@ def with_job(state: State, command: SubmitJob) -> State:
     draft, scratch = Draft(state), State()
     start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms, key="")
     use_limits(draft)
+    scratch.now_ms, scratch.wall_ms = state.now_ms, state.wall_ms
+    append_events(draft, command)
     scratch.commit(draft)
     scratch.limits = state.limits | scratch.limits
     scratch.limit_index.usage = state.limit_index.usage

@@ -81,6 +81,21 @@ class Demands:
             self._add_running(job)
             self._add_waiting(job)
 
+    def add_deferred(self) -> None:
+        """Count the deferred jobs that are due. O(lanes with such jobs)."""
+        for job, jobs in self._state.deferred.due_counts(self._wall_ms):
+            spec = job.spec.groups[0]
+            if not spec.limits and (tally := self._choose(spec)) is not None:  # executors do not lift a limit
+                self._count(tally, job, spec, jobs * spec.count)
+
+    def _count(self, tally: _Tally, job: Job, spec: GroupSpec, tasks: int) -> int:
+        """Count waiting tasks as far as the quota of their project allows them to run, and return their number."""
+        count = min(tasks, self._quota(job.spec.project))
+        self._counted[job.spec.project] += count
+        tally.waiting += count
+        tally.waiting_share += count / _fit(tally.group, spec)
+        return count
+
     def loads(self, unhealthy: Container[str] = ()) -> dict[str, GroupLoad]:
         """Return the result by name of the group. `unhealthy`: uids of executors. O(executors + schedules)."""
         state = self._state
@@ -125,10 +140,7 @@ class Demands:
             is_ready = group.fresh or (due and due[0][0] <= self._now_ms + RETRY_LEAD_MS)
             if not is_ready or (tally := self._choose(spec)) is None:
                 continue
-            count = min(self._allowed(group), self._quota(job.spec.project))
-            self._counted[job.spec.project] += count
-            tally.waiting += count
-            tally.waiting_share += count / _fit(tally.group, spec)
+            count = self._count(tally, job, spec, self._allowed(group))
             if most := spec.placement.max_per_executor:
                 together = (kind_of(spec), "" if kind_of(spec) else name)  # workers are spread by kind
                 apart[together] += count

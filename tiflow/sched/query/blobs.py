@@ -24,9 +24,11 @@ class Use(IntEnum):
 def needed_blobs(state: Tables) -> Iterator[tuple[Job | Schedule | App, dict[Key, Use]]]:
     """Yield each app, schedule and job with its blobs, which may be none. The state may change between two items;
     jobs that have left it by then are skipped."""
-    jobs = list(state.jobs.values())
+    jobs, deferred = list(state.jobs.values()), state.deferred.examples()
     for owner in deployed(state):
         yield owner, dict.fromkeys(deployed_blobs(owner), Use.ACTIVE)
+    for example, _ in deferred:
+        yield example, dict.fromkeys(template_blobs(example), Use.ACTIVE)
     for listed in jobs:
         job = state.job_of(listed.uid)
         if job is None:
@@ -47,6 +49,11 @@ def deployed_blobs(owner: Schedule | App) -> set[Key]:
     if isinstance(owner, Schedule):
         return {Key(owner.spec.project, blob) for blob in _attached(all_groups(owner.spec))}
     return {Key(owner.project, blob) for release in owner.releases for blob in _attached(release.version.groups())}
+
+
+def template_blobs(example: Job) -> list[Key]:
+    """Return the blobs of the deferred jobs that share a template; see `DeferredJobs.examples`."""
+    return [Key(example.spec.project, blob) for blob in _attached(all_groups(example.spec))]
 
 
 def job_blobs(state: Tables, job: Job) -> dict[Key, Use]:

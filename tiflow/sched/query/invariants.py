@@ -38,6 +38,8 @@ def check(state: State) -> None:
     """Raise AssertionError if the state violates an invariant that `model` or `state` documents."""
     for job in state.jobs.values():
         _check_job(state, job)
+    for job_uid in state.deferred.rows:
+        _check_deferred(state, job_uid)
     for key, group in state.groups.items():
         assert key == (group.uid, group.name), key
         _check_group(state, group)
@@ -86,9 +88,25 @@ def _check_job(state: State, job: Job) -> None:
         assert (job.paused, job.deadline_at_ms, job.queue_deadline_at_ms) == (False, 0, 0), job
     if status in JOB_TERMINAL:
         assert job.uid not in state.of_job, job
+    elif job.spec.unique:
+        assert state.unique[job.spec.project][job.spec.unique] == job.uid, job
     for _, result in results(state, job.uid, 0, job.result_rows):
         assert result.stop <= state.groups[job.uid, result.group].cursor, result
         assert result.start < result.stop, result
+
+
+def _check_deferred(state: State, uid: int) -> None:
+    """Check that a deferred job has never run, and that the other tables and the planner do not have it."""
+    job = state.deferred.job(uid)
+    assert job is not None
+    assert not any((job.started_at_ms, job.ended_at_ms, job.closed, job.parent)), job
+    assert job.id not in state.jobs.keys(), job  # noqa: SIM118  without deferred jobs
+    for table in (state.events, state.group_names, state.waiting, state.of_job, state.lanes):
+        assert uid not in table.keys(), job  # noqa: SIM118
+    _check_job(state, job)
+    assert state.job_states[uid] == job_state(job, state.groups_of(job)), job
+    for group in state.groups_of(job):
+        _check_group(state, group)
 
 
 def _check_steps(state: State, job: Job) -> None:
@@ -235,12 +253,11 @@ def _check_tables(state: State) -> None:
     assert state.results.blocks_of.keys() <= state.groups.keys()
     assert all((uid, name) in state.groups for uid, name, _ in state.ended)
     assert all(key in state.groups and rows for key, rows in state.retries.items())
-    newest = [record.events[-1].revision for record in state.events.values()]
-    assert newest == sorted(newest), newest
     assert all(len(record.events) <= state.bounds.events_max for record in state.events.values())
     assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
     assert all(uid == attempt_log.uid and uid in state.job_ids for uid, attempt_log in state.attempt_logs.items())
     assert len(state.submissions) <= state.bounds.clients_max
+    assert len(state.joins) <= state.bounds.joins_max
     assert state.persisted <= state.revision
     for table in (state.jobs, state.executors, state.deleted):
         _check_order(table.values())
@@ -273,13 +290,26 @@ def _check_indexes(state: State) -> None:
             fresh.steps.write(job_uid, number, step)
         for signal in job.signals.values():
             fresh.steps.write_signal(job_uid, signal)
-    assert state.steps.jobs.keys() <= state.job_ids.keys()
+    assert state.steps.jobs.keys() <= state.job_states.keys()
+    for template in state.deferred.templates.values():
+        fresh.deferred.load_template(template.data)
+    for row in state.deferred.rows.values():
+        fresh.deferred.load_row(row)
+    for index in ("uids", "written", "order", "lanes"):
+        assert getattr(state.deferred, index) == getattr(fresh.deferred, index), index
+    for digest, template in state.deferred.templates.items():
+        assert template.jobs == fresh.deferred.templates[digest].jobs > 0, template
     fresh.rebuild_indexes()
     for index in (
         "steps",
         "following",
         "orphans",
         "job_ids",
+        "job_states",
+        "unique",
+        "fronts",
+        "lanes",
+        "deadlines",
         "summary",
         "summary_of",
         "in_need",
@@ -317,8 +347,6 @@ def _check_indexes(state: State) -> None:
     for uid, ids in state.on_executor.items():
         assert list(ids) == list(fresh.on_executor[uid]), uid
     assert fresh.alarm_set <= state.alarm_set == set(state.alarms), "an alarm is missing"
-    assert set(fresh.deadlines) <= set(state.deadlines), "a deadline is missing"
-    assert state.deadlines[:1] == fresh.deadlines[:1], "the first deadline is stale"
     assert state.due.keys() == fresh.due.keys()
     for key, heap in state.due.items():
         assert set(fresh.due[key]) <= set(heap), key

@@ -240,6 +240,13 @@ class ExpireJob(Record, frozen=True, tag=11):
     uid: int
 
 
+class ReleaseJobs(Record, frozen=True, tag=120):
+    """Let the planner see deferred jobs. Idempotent: a job is ignored unless it is deferred, and is not paused, and
+    its delay is over by the wall clock."""
+
+    uids: tuple[int, ...]
+
+
 class SetProject(Record, frozen=True, tag=14):
     """Set the quotas and the weight of a project. Idempotent. Does not affect jobs that were submitted before."""
 
@@ -722,6 +729,7 @@ AnyCommand: TypeAlias = (
     | PauseJob
     | ResumeJob
     | ExpireJob
+    | ReleaseJobs
     | SetProject
     | SetLimit
     | SweepLimits

@@ -16,6 +16,15 @@ from msgspec.structs import replace
 from tiflow.sched.state import quota
 from tiflow.sched.state.attempt_log import add_steps, without_steps
 from tiflow.sched.state.checkpoint_table import CheckpointChange
+from tiflow.sched.state.deferred import (
+    TEMPLATE_BYTES,
+    Deferred,
+    Row,
+    Template,
+    app_version_of,
+    is_single_call,
+    lane_of,
+)
 from tiflow.sched.state.draft import AttemptEvent, Draft
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
@@ -42,10 +51,9 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
-from tiflow.spec.apps import deployed_work
 from tiflow.spec.calls import app_key, name_and_version
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
-from tiflow.spec.names import key_of, project_in
+from tiflow.spec.names import project_in
 from tiflow.spec.record import Record
 
 TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs
@@ -65,7 +73,8 @@ class State(Tables):
             self._charge_secrets(self.access.secrets, draft.access.secrets)
         Values.__init__(self, *values_of(draft))
         self.unarchiving = draft.unarchiving
-        for job in draft.jobs.values():
+        jobs, groups = self._write_deferred(draft)
+        for job in jobs:
             self._write_job(replace(job, mod_revision=revision))
             if draft.unarchived:
                 self._write_unarchived(draft, job)
@@ -80,9 +89,9 @@ class State(Tables):
                 self.limit_index.note_waiting((uid, name), index, retry.stop)
         for id, placement in draft.placements.items():
             self._write_placement(id, placement)
-        for key, group in draft.groups.items():
+        for key, group in groups.items():
             self._write_group(key, replace(group, mod_revision=revision))
-        for uid in dict.fromkeys(map(_uid_of, (*draft.groups, *draft.retries))):
+        for uid in dict.fromkeys(map(_uid_of, (*groups, *draft.retries))):
             self._note_queue_change(uid)
         for uid, _ in draft.closed:
             if uid in self.of_job:
@@ -101,7 +110,7 @@ class State(Tables):
         if draft.dropped:
             for uid in dict(draft.dropped):
                 self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
-        for job in draft.jobs.values():  # a job is written whenever its state changes
+        for job in jobs:  # a job is written whenever its state changes
             self._index_state(job)
             if job.spec.durable:
                 self._index_orphans(job)
@@ -127,6 +136,83 @@ class State(Tables):
             self._write_persisted(draft)
         self._drop_passed_times()
 
+    # ---- deferred jobs
+
+    def _write_deferred(self, draft: Draft) -> tuple[list[Job], dict[GroupKey, Group]]:
+        """Write the jobs that are deferred after a command, and return the other jobs and groups to write. A job
+        that is no longer deferred is then written like a new one, with all its records."""
+        jobs, groups = {job.uid: job for job in draft.jobs.values()}, draft.groups
+        if self.deferred:
+            for uid, _ in groups:
+                if uid not in jobs and (unchanged := self.deferred.job(uid)):
+                    jobs[uid] = unchanged
+        for uid, job in list(jobs.items()):
+            old = self.deferred.get(uid)
+            if old is None and not self._must_defer(draft, job):
+                continue
+            own = {group.name: group for group in draft.groups_of(job)}
+            events = draft.events.pop(uid, None) or self.events[uid]
+            groups = {key: group for key, group in groups.items() if key[0] != uid}
+            if old is not None:
+                self._index_deferred(uid, *self.deferred.remove(uid), sign=-1)
+            if uid in draft.released or job.closed or job.ended_at_ms or job.parent:
+                groups.update(((uid, name), group) for name, group in own.items())
+                draft.events[uid] = events
+            else:
+                records = Deferred(replace(jobs.pop(uid), mod_revision=self.revision), own, events)
+                self._index_deferred(uid, *self.deferred.add(records), sign=1)
+        return list(jobs.values()), groups
+
+    def _must_defer(self, draft: Draft, job: Job) -> bool:
+        """Whether a job is new, and far from running."""
+        if job.ended_at_ms or job.uid in self.job_ids:
+            return False
+        if job.start_at_ms > self.wall_ms:
+            return True
+        if not is_single_call(job) or any(one and job.uid in one.runs for one in draft.schedules.values()):
+            return False
+        lane = lane_of(job)
+        is_full = len(self.fronts.get(lane, ())) >= self.bounds.front_jobs_max
+        return is_full or any(self.deferred.due_in(lane, self.wall_ms))
+
+    def _index_deferred(self, uid: int, row: Row, template: Template, size_bytes: int, *, sign: int) -> None:
+        """Add (1) or remove (-1) a deferred job in the indexes that have all jobs."""
+        usage = self._account(template.project)
+        usage.jobs += sign
+        usage.follow_ups += sign * template.is_follow_up
+        self._count_app_job(template.app_version, sign)
+        usage.waiting += sign * row.tasks
+        usage.deferred += sign * row.tasks
+        self._charge(template.project, sign * size_bytes)
+        self._index_unfinished(uid, template.project, row.unique, _deadlines(row), sign)
+        if sign > 0:  # otherwise the job is written again at once
+            self._summarize(uid, template.project, JobState.PAUSED if template.is_paused else JobState.WAITING)
+
+    def _index_unfinished(self, uid: int, project: str, unique: str, deadlines: set[Millis], sign: int) -> None:
+        """Add (1) or remove (-1) the key and the deadlines of a job that has not ended."""
+        change = self.deadlines.add if sign > 0 else self.deadlines.remove
+        for at_ms in deadlines:
+            change(at_ms, uid)
+        if unique and sign > 0:
+            self.unique.setdefault(project, {})[unique] = uid
+        elif unique:
+            del self.unique[project][unique]
+            if not self.unique[project]:
+                del self.unique[project]
+
+    def _index_job(self, job: Job | None, sign: int) -> None:
+        """Add (1) or remove (-1) a job that is not deferred in the indexes of unfinished jobs."""
+        if job is None or job.ended_at_ms:
+            return
+        self._index_unfinished(job.uid, job.spec.project, job.spec.unique, _deadlines(job), sign)
+        if job.uid in self.lanes:
+            _remove(self.fronts, self.lanes.pop(job.uid), job.uid)
+        if sign > 0 and not (job.started_at_ms or job.paused or job.closed) and is_single_call(job):
+            lane = self.lanes[job.uid] = lane_of(job)
+            self.fronts.setdefault(lane, {})[job.uid] = None
+
+    # ---- the other tables
+
     def _write_row(self, table: str, key: object, row: Record | None) -> None:
         """Write or delete (None) a row of a plain table."""
         old = PLAIN_TABLES[table].write(getattr(self, table), key, row, self.revision)
@@ -136,6 +222,10 @@ class State(Tables):
     def _limit_submissions(self, _old: Submission | None, _new: Submission | None) -> None:
         if len(self.submissions) > self.bounds.clients_max:
             self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
+
+    def _limit_joins(self, _old: Submission | None, _new: Submission | None) -> None:
+        if len(self.joins) > self.bounds.joins_max:
+            del self.joins[next(iter(self.joins))]
 
     def _write_unarchived(self, draft: Draft, job: Job) -> None:
         self._charge_checkpoints(job.uid, 1)  # those in files have stayed in the state
@@ -176,9 +266,8 @@ class State(Tables):
             if job.uid < self.revision:  # an older job runs again, so the newer jobs move behind it
                 for uid in [uid for uid in self.framework if uid > job.uid]:
                     self.framework[uid] = self.framework.pop(uid)
-        for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms):
-            if at_ms and (old is None or at_ms not in _deadlines(old)):
-                heappush(self.deadlines, (at_ms, job.uid))
+        self._index_job(old, -1)
+        self._index_job(job, 1)
 
     def _index_following(self, old: Job | None, job: Job) -> None:
         if old is not None and old.follows_app:
@@ -201,7 +290,7 @@ class State(Tables):
 
     def _index_state(self, job: Job) -> None:
         groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
-        self._summarize(job, job_state(job, groups))
+        self._summarize(job.uid, job.spec.project, job_state(job, groups))
         if job.spec.client_ttl_ms:
             self.with_client[job.uid] = None
 
@@ -264,14 +353,21 @@ class State(Tables):
     def _account(self, project: str) -> Usage:
         return self.usage.get(project) or self.usage.setdefault(project, Usage())
 
-    def _summarize(self, job: Job, state: JobState | None) -> None:
-        if self.summary.states.get(job.uid) == state:
+    def _summarize(self, uid: int, project: str, state: JobState | None) -> None:
+        """Record the state of a job; None removes it."""
+        old = self.job_states.get(uid)
+        if old == state:
             return
-        self.summary.set_job(job.uid, state)
-        own = self.summary_of.pop(job.spec.project, None) or Summary()
-        own.set_job(job.uid, state)
-        if own.states:
-            self.summary_of[job.spec.project] = own
+        new = None
+        if state is None:
+            del self.job_states[uid]
+        else:
+            new = self.job_states[uid] = state.value  # the garbage collector skips a dict of plain strings
+        self.summary.move(uid, old, new)
+        own = self.summary_of.pop(project, None) or Summary()
+        own.move(uid, old, new)
+        if own.uids:
+            self.summary_of[project] = own
 
     def _write_group(self, key: GroupKey, group: Group) -> None:
         old = self.groups.get(key)
@@ -463,19 +559,9 @@ class State(Tables):
             heappush(self.alarms, at_ms)
 
     def _drop_passed_times(self) -> None:
-        """Remove passed alarms and deadlines. Each is added and removed once, so the amortized cost is small."""
+        """Remove passed alarms. Each is added and removed once, so the amortized cost is small."""
         while self.alarms and self.alarms[0] <= self.now_ms:
             self.alarm_set.discard(heappop(self.alarms))
-        while self.deadlines and not self.is_deadline(*self.deadlines[0]):
-            heappop(self.deadlines)
-        if len(self.deadlines) > 4 * len(self.jobs) + _STALE_DUES_MAX:
-            self.deadlines[:] = [entry for entry in self.deadlines if self.is_deadline(*entry)]
-            heapify(self.deadlines)
-
-    def is_deadline(self, at_ms: Millis, uid: int) -> bool:
-        """Whether the job still has this deadline; a closed or ended job has none."""
-        job = self.job_of(uid)
-        return job is not None and at_ms in _deadlines(job)
 
     def _update_usage(self, group: Group, old: Group | None) -> None:
         waiting, running = group.queued, group.running - group.blocked
@@ -497,17 +583,16 @@ class State(Tables):
             usage.jobs += change
             if job.spec.groups and job.spec.groups[0].cause:
                 usage.follow_ups += change
-            self._count_app_job(job, change)
+            self._count_app_job(app_version_of(job), change)
 
-    def _count_app_job(self, job: Job, change: int) -> None:
-        work = deployed_work(job.spec)
-        if work is None:
+    def _count_app_job(self, app_version: tuple[str, str] | None, change: int) -> None:
+        if app_version is None:
             return
-        app = key_of(job.spec.project, work.deployed.partition("/")[0])
+        app, version = app_version
         counts = self.app_jobs.setdefault(app, {})
-        counts[work.program.id] = counts.get(work.program.id, 0) + change
-        if not counts[work.program.id]:
-            del counts[work.program.id]
+        counts[version] = counts.get(version, 0) + change
+        if not counts[version]:
+            del counts[version]
         if not counts:
             del self.app_jobs[app]
 
@@ -587,7 +672,7 @@ class State(Tables):
         self._charge_checkpoints(job.uid, -1)
         self._charge_job(job.uid, self.steps.remove(job.uid) - quota.job_bytes(self.jobs[job.id]))
         del self.jobs[job.id], self.job_ids[job.uid]
-        self._summarize(job, None)
+        self._summarize(job.uid, job.spec.project, None)
         if job.ended_at_ms:
             self._unindex_end(job)
         self._write_row("attempt_logs", job.uid, None)
@@ -602,7 +687,7 @@ class State(Tables):
             self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
         self.persisted = max(self.persisted, draft.persisted)
         for job in draft.pruned:
-            self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.bounds.archived_ids_max)
+            self.archived_jobs.add(job.id, job.uid, self.job_states[job.uid], self.bounds.archived_ids_max)
             self._remove_job(job)
             self.pruned_total += 1
         _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)
@@ -610,7 +695,7 @@ class State(Tables):
     def rebuild_indexes(self) -> None:
         """Compute all indexes from the tables, after these were replaced."""
         self._clear_indexes()
-        self.job_ids = dict(sorted((job.uid, job.id) for job in self.jobs.values()))
+        self.job_ids.update(sorted((job.uid, job.id) for job in self.jobs.values()))
         for key, group in self.groups.items():
             self._index_group(key, group)
         self.finished = sorted((job.ended_at_ms, job.uid) for job in self.jobs.values() if job.ended_at_ms)
@@ -639,13 +724,16 @@ class State(Tables):
         for heap in self.due.values():
             for due_at_ms, _ in heap:
                 self._set_alarm(due_at_ms)
-        self.deadlines = [(at_ms, job.uid) for job in self.jobs.values() for at_ms in _deadlines(job)]
-        heapify(self.deadlines)
+        for uid, row, template, size_bytes in self.deferred.all_rows():
+            self._index_deferred(uid, row, template, size_bytes, sign=1)
+        for template in self.deferred.templates.values():
+            self._charge(template.project, TEMPLATE_BYTES + len(template.data))
         self.closing = {job.uid: None for job in self.jobs.values() if job.closed and job.uid in self.of_job}
         for job in in_order:
             self._index_state(job)
             self._count_job(job, _is_active(job))
             self._index_following(None, job)
+            self._index_job(job, 1)
             if job.spec.durable:
                 self._index_orphans(job)
         for schedule in self.schedules.values():
@@ -668,6 +756,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "starts": State._index_starts,
     "apps": State._charge_app,
     "submissions": State._limit_submissions,
+    "joins": State._limit_joins,
     "events": State._charge_events,
     "attempt_logs": State._count_attempt_log,
 }
@@ -708,8 +797,8 @@ def _fire_time(schedule: Schedule) -> tuple[Millis, str] | None:
     return (schedule.next_at_ms, schedule.name) if schedule.next_at_ms and not schedule.paused else None
 
 
-def _deadlines(job: Job) -> list[Millis]:
-    return [at_ms for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms) if at_ms]
+def _deadlines(job: Job | Row) -> set[Millis]:
+    return {job.deadline_at_ms, job.queue_deadline_at_ms} - {0}
 
 
 def _constrained(spec: GroupSpec) -> bool:

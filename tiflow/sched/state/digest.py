@@ -26,6 +26,7 @@ def next_digest(state: State, draft: Draft | None) -> int:
         state.memory_bytes,
         state.attempt_log_chars,
         len(state.jobs),
+        len(state.deferred),
         len(state.placements),
         len(state.retries),
         len(state.results),

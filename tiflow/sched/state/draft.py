@@ -67,6 +67,7 @@ class Draft(Schema[None]):
         self.split_retries: set[ChunkKey] = set()  #: those of `retries` whose tasks have waited before, too
         self.results: dict[RowKey, ResultRow | None] = {}  #: None: it is deleted
         self.closed: list[GroupKey] = []  #: groups whose retries are deleted
+        self.released: set[int] = set()  #: uids of written jobs that are no longer deferred; never iterated
         self.deleted_jobs: list[Job] = []
         self.deleted_archived: tuple[ArchivedJob, ...] = ()
         self.retried = 0  #: uid of a job whose failed result rows are all deleted

@@ -11,7 +11,7 @@ not. Cost depends on the number of live tasks, not on the total.
 Bit sets are ints: bit i is the i-th task of the record's range.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import TypeAlias
 
@@ -159,6 +159,7 @@ class Job(Record, frozen=True):
     parent: tuple[int, int] | None = None  #: uid of the workflow and its step that this is
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
+    start_at_ms: Millis = 0  #: wall clock; the end of its delay. 0: it had none
     version: str = ""  #: of a call by name: the version of the app in the newest placement
 
     @property
@@ -688,6 +689,12 @@ def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
     return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.WAITING
 
 
+def new_groups(job: Job) -> Iterator[Group]:
+    """Yield the groups of a new job in their initial state."""
+    for position, group in enumerate(job.spec.groups):
+        yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
+
+
 def group_spec(job: Job, group: Group) -> GroupSpec:
     """Return the spec of a group of the job."""
     return group.spec or job.spec.groups[group.position]
@@ -774,3 +781,4 @@ class Submission(Record, frozen=True):
     id: str  #: of the job, as is `uid`
     uid: int
     at_ms: Millis  #: log time
+    joined_id: str = ""  #: if it has joined a job by `unique`: the id of that job, to which `uid` then refers

@@ -225,6 +225,9 @@ def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
         yield job.spec.project, job_bytes(job) + rows[job.uid] + events_bytes(state.events.get(job.uid)), 0
         if job.uid in state.checkpoints.jobs:
             yield job.spec.project, *checkpoint_bytes(state.checkpoints.jobs[job.uid])
+    for uid, size_bytes in rows.items():
+        if deferred := state.deferred.job(uid):  # it can have signals and canceled tasks; `commit` counts its row
+            yield deferred.spec.project, size_bytes, 0
     for schedule in state.schedules.values():
         yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes, 0
     for (limit, _), starts in state.starts.items():

@@ -109,6 +109,8 @@ class Schema(Values, Generic[_Gone]):
     )
     #: the newest submission of each client
     submissions: dict[str, Submission | _Gone] = _table(Submission, key="client", newest_last=True)
+    #: the newest submissions that have joined another job, by the id that they had asked for
+    joins: dict[str, Submission | _Gone] = _table(Submission, key="id", newest_last=True)
     #: the recent history of each job
     events: dict[int, JobEvents | _Gone] = _table(JobEvents, key="uid", newest_last=True)
     #: what has happened to the attempts of each job

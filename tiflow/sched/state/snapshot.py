@@ -60,6 +60,8 @@ def encode_state(state: Tables) -> Iterator[bytes]:
     tables = [
         _Table("jobs", _values(state.jobs), _spec_size),
         _Table("groups", _values(state.groups), _spec_size),
+        _Table("deferred_templates", (one.data for one in _values(state.deferred.templates)), len),
+        _Table("deferred", _values(state.deferred.rows), len),
         _Table("placements", map(_pack_placement, _values(state.placements))),
         _Table("ended", starmap(_pack_ended, _items(state.ended))),
         *(_Table("retries", _with_key(key, _values(rows))) for key, rows in state.retries.items()),
@@ -217,6 +219,16 @@ def _load_jobs(state: State, rows: list[Any]) -> None:
             share_parts(job.spec)
 
 
+def _load_templates(state: State, rows: list[Any]) -> None:
+    for data in rows:
+        state.deferred.load_template(data)
+
+
+def _load_deferred(state: State, rows: list[Any]) -> None:
+    for data in rows:
+        state.deferred.load_row(data)
+
+
 def _load_groups(state: State, rows: list[Any]) -> None:
     state.groups.update(((group.uid, group.name), group) for group in convert(rows, list[Group]))
 
@@ -278,6 +290,8 @@ _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     **{name: partial(_load_plain, name) for name in PLAIN_TABLES},
     "jobs": _load_jobs,
     "groups": _load_groups,
+    "deferred_templates": _load_templates,
+    "deferred": _load_deferred,
     "placements": _load_placements,
     "ended": _load_ended,
     "retries": _load_retries,

@@ -15,6 +15,7 @@ from msgspec import Struct
 from tiflow.sched.state.archived_jobs import ArchivedJobs
 from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commands import UnarchiveJob
+from tiflow.sched.state.deferred import DeferredJobs, WithDeferred
 from tiflow.sched.state.limit_index import LimitIndex
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
@@ -26,7 +27,6 @@ from tiflow.sched.state.model import (
     Group,
     History,
     Job,
-    JobState,
     Placement,
     Project,
     Retry,
@@ -34,6 +34,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.result_table import ResultTable
 from tiflow.sched.state.schema import StateSchema
+from tiflow.sched.state.sorted_rows import SortedRows
 from tiflow.sched.state.step_table import StepTable
 from tiflow.spec.model import GroupSpec, Millis
 
@@ -48,6 +49,7 @@ class Usage(Struct):
 
     jobs: int = 0  #: jobs that have not ended
     waiting: int = 0  #: waiting tasks
+    deferred: int = 0  #: those of `waiting` that belong to deferred jobs
     running: int = 0  #: running tasks that are not blocked
     follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
     stalled: int = 0  #: blocked tasks that wait for room for their values
@@ -58,7 +60,6 @@ class Usage(Struct):
 class Summary(Struct):
     """An index of the jobs by state, so that lists, status and metrics need not look at every job."""
 
-    states: dict[int, str] = {}  #: by job uid
     uids: dict[str, list[int]] = {}  #: by state, ascending; no list is empty
 
     def newest(self, limit: int, state: str = "", before_uid: int = 0) -> list[int]:
@@ -70,21 +71,15 @@ class Summary(Struct):
             tails.append(uids[max(0, stop - limit) : stop])
         return sorted(chain(*tails), reverse=True)[:limit]
 
-    def set_job(self, uid: int, state: JobState | None) -> None:
-        """Record the state of a job; None removes it."""
-        old = self.states.get(uid)
-        if old == state:
-            return
+    def move(self, uid: int, old: str | None, new: str | None) -> None:
+        """Change the state of a job. None means that the job is new, or is removed."""
         if old is not None:
             uids = self.uids[old]
             del uids[bisect_left(uids, uid)]
             if not uids:
                 del self.uids[old]
-        if state is None:
-            del self.states[uid]
-        else:
-            self.states[uid] = name = str(state)  # the garbage collector skips a dict of plain strings
-            insort(self.uids.setdefault(name, []), uid)
+        if new is not None:
+            insort(self.uids.setdefault(new, []), uid)
 
 
 class Tables(StateSchema):
@@ -92,8 +87,10 @@ class Tables(StateSchema):
 
     def __init__(self) -> None:
         super().__init__()
-        self.jobs: dict[str, Job] = {}  #: by id, in order of last write
-        self.groups: dict[GroupKey, Group] = {}
+        self.deferred = DeferredJobs()
+        self.jobs: dict[str, Job] = WithDeferred(self.deferred.job_named)  #: by id, in order of last write
+        self.groups: dict[GroupKey, Group] = WithDeferred(self.deferred.group)
+        self.events = WithDeferred(self.deferred.events)
         self.placements: dict[int, Placement] = {}  #: by id
         self.ended: dict[ChunkKey, Ended] = {}
         self.retries: dict[GroupKey, dict[int, Retry]] = {}  #: by group, then by first index
@@ -112,8 +109,8 @@ class Tables(StateSchema):
 
     def job_of(self, uid: int) -> Job | None:
         """Return the job with this uid."""
-        job_id = self.job_ids.get(uid)
-        return None if job_id is None else self.jobs[job_id]
+        job_id = dict.get(self.job_ids, uid)  # the plain lookup is faster
+        return self.deferred.job(uid) if job_id is None else self.jobs[job_id]
 
     def groups_of(self, job: Job) -> tuple[Group, ...]:
         """Return the groups of a job: those of its spec in order, then those that were added."""
@@ -169,6 +166,13 @@ class Tables(StateSchema):
     def usage_of(self, project: str) -> Usage:
         """Return the usage of a project, which the caller must not change."""
         return self.usage.get(project) or Usage()
+
+    def tasks_due(self) -> Counter[str]:
+        """Return the number of waiting tasks by project, without those that wait for the delay of their job."""
+        due = Counter({name: usage.waiting - usage.deferred for name, usage in self.usage.items()})
+        for job, jobs in self.deferred.due_counts(self.wall_ms):
+            due[job.spec.project] += jobs * job.spec.groups[0].count
+        return due
 
     def running(self, executor: str) -> int:
         """Return the number of tasks that are placed on the executor with this uid."""
@@ -239,6 +243,8 @@ class Tables(StateSchema):
             limit: Approximate number of records; those of the same revision are always returned together.
         """
         changed: list[Job | Deleted] = [*_newer(self.jobs, revision, limit), *_newer(self.deleted, revision, limit)]
+        if self.deferred:
+            changed += _first_written(self.deferred.written_after(revision), limit)
         changed.sort(key=_mod_revision)
         stop = min(limit, len(changed))
         while 0 < stop < len(changed) and changed[stop].mod_revision == changed[stop - 1].mod_revision:
@@ -249,14 +255,19 @@ class Tables(StateSchema):
 
     def _clear_indexes(self) -> None:
         # no index contains empty collections or zeros
-        self.job_ids: dict[int, str] = {}  #: job id by uid, in any order
+        self.job_ids: dict[int, str] = WithDeferred(self.deferred.job_id)  #: job id by uid, in any order
+        self.job_states: dict[int, str] = {}  #: by uid, also of deferred jobs
         self.summary = Summary()
         self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
         self.memory_bytes = 0  #: the sum of `Usage.memory_bytes`
         self.in_need: dict[str, dict[int, None]] = {}  #: by project: uids of the workflows that wait for room
         self.attempt_log_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
-        self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
+        #: by job uid, in order of creation
+        self.group_names: dict[int, dict[str, None]] = WithDeferred(self.deferred.group_names)
+        self.unique: dict[str, dict[str, int]] = {}  #: by project and `JobSpec.unique`: uid of the unfinished job
+        self.fronts: dict[int, dict[int, None]] = {}  #: by lane: uids of the calls that wait for their first attempt
+        self.lanes: dict[int, int] = {}  #: the lane of each of these calls
         #: the number of active jobs that call functions of an app, by the key of the app and by `Program.id`
         self.app_jobs: dict[str, dict[str, int]] = {}
         #: uids of the jobs with `follows_app`, by the key of their app and their version; in any order
@@ -285,7 +296,7 @@ class Tables(StateSchema):
         self.queue_changes_total = 0
         self.alarms: list[Millis] = []  #: heap of the times after `now_ms` at which retries are due, rounded up
         self.alarm_set: set[Millis] = set()  #: the same times; never iterated, because the order of a set varies
-        self.deadlines: list[tuple[Millis, int]] = []  #: heap of (at_ms, job uid); any but the first may be stale
+        self.deadlines = SortedRows(2)  #: (at_ms, job uid)
         self.fires: list[tuple[Millis, str]] = []  #: sorted (next_at_ms, name) of the schedules that wait for a time
         self.due: dict[GroupKey, list[tuple[Millis, int]]] = {}  #: heaps of (due_at_ms, index); some are stale
         self.lost: dict[GroupKey, dict[int, None]] = {}  #: indexes of the retries with `lost_on`
@@ -306,6 +317,12 @@ def _newer(table: "dict[Any, _Changed]", revision: int, limit: int) -> "list[_Ch
     start = bisect_right(records, revision, key=_mod_revision)
     first = records[start : start + limit]
     return records[start : bisect_right(records, first[-1].mod_revision, key=_mod_revision)] if first else []
+
+
+def _first_written(jobs: Iterator[Job], limit: int) -> list[Job]:
+    """Return the first `limit` jobs, and others with the same revision as the last of them."""
+    first = list(islice(jobs, limit))
+    return first + list(takewhile(lambda job: job.mod_revision == first[-1].mod_revision, jobs))
 
 
 def _mod_revision(record: Job | Deleted) -> int:

@@ -1,0 +1,204 @@
+"""Delayed and unique jobs, and calls that wait in a compact form."""
+
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.sched.support import POLICY, Cluster
+from tiflow.errors import FailedPrecondition, Rejected
+from tiflow.sched.plan.duties import due
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.release import releases
+from tiflow.sched.state import sorted_rows
+from tiflow.sched.state.commands import (
+    CancelJob,
+    CancelTasks,
+    DeleteJob,
+    PauseJob,
+    Place,
+    PlaceTasks,
+    ReleaseJobs,
+    ResumeJob,
+    RetryTasks,
+    SetBounds,
+    SubmitJob,
+)
+from tiflow.sched.state.model import Job, JobState
+from tiflow.spec.limits import LimitSpec, LimitUse
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+CALL = GroupSpec("g", Command(("true",)), retry=POLICY)
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    cluster = Cluster()
+    cluster.apply(SetBounds(replace(cluster.state.bounds, front_jobs_max=2)))
+    return cluster
+
+
+def start(cluster: Cluster, id: str, group: GroupSpec = CALL, token: str = "", **fields: Any) -> Any:
+    return cluster.apply(SubmitJob(JobSpec(id, (group,), **fields), token or f"token of {id}", cluster.now_ms))
+
+
+def release(cluster: Cluster) -> None:
+    cluster.apply(ReleaseJobs(tuple(filter(None, releases(cluster.state, cluster.now_ms)))))
+
+
+def run(cluster: Cluster) -> list[str]:
+    """Run all jobs that are due, and return their ids in that order."""
+    ids = []
+    while True:
+        release(cluster)
+        placements = cluster.schedule()
+        if not placements:
+            return ids
+        for placement in placements:
+            ids.append(placement.job_id)
+            cluster.event(placement, "succeeded")
+
+
+def test_a_delayed_job_starts_at_its_time_and_expires_from_then(cluster):
+    executor = cluster.register()
+    job = start(cluster, "a", delay_ms=60_000, queue_timeout_ms=1_000)
+    cluster.now_ms += 59_999
+    cluster.apply(ReleaseJobs((job.uid,)))
+
+    assert cluster.apply(PlaceTasks((Place(job.uid, "g", 0, 1, 1, executor.uid, executor.incarnation),))) == ()
+    assert [one.cause for one in explain(cluster.state, job.uid, cluster.now_ms, {})] == ["delay"]
+    assert not due(cluster.state, (), cluster.now_ms)
+    assert not cluster.state.tasks_due().total()
+
+    cluster.now_ms += 1
+    assert run(cluster) == ["a"]
+
+
+def test_a_job_that_is_released_too_late_has_expired(cluster):
+    cluster.register()
+    job = start(cluster, "a", delay_ms=10, queue_timeout_ms=5)
+    cluster.now_ms += 15
+
+    assert run(cluster) == []
+    assert cluster.status(job) is JobState.FAILED
+
+
+def test_a_retry_does_not_skip_the_delay(cluster):
+    start(cluster, "a", delay_ms=10)
+    cluster.apply(CancelJob("a"))
+
+    with pytest.raises(FailedPrecondition, match="too early"):
+        cluster.apply(RetryTasks("a", "retry"))
+
+
+def test_a_repeated_submission_that_has_joined_a_job_never_runs(cluster):
+    cluster.register()
+    first = start(cluster, "a", unique="k")
+    assert start(cluster, "b", unique="k").uid == first.uid
+    assert run(cluster) == ["a"]
+
+    assert start(cluster, "b", unique="k").joined_id == "a"
+    assert start(cluster, "b", token="of another process", unique="k").joined_id == "a"
+    assert start(cluster, "c", unique="k").id == "c"
+    assert run(cluster) == ["c"]
+
+
+def test_a_retry_respects_the_key(cluster):
+    start(cluster, "old", unique="k")
+    cluster.apply(CancelJob("old"))
+    start(cluster, "new", unique="k", delay_ms=5)
+
+    with pytest.raises(FailedPrecondition, match="job new has the same key"):
+        cluster.apply(RetryTasks("old", "retry"))
+
+    cluster.apply(CancelJob("new"))
+    cluster.apply(RetryTasks("old", "retry"))
+    assert start(cluster, "third", unique="k").joined_id == "old"
+
+
+def test_deferred_calls_run_by_priority_and_age_also_after_a_restart(cluster):
+    jobs = [start(cluster, f"j{number}", labels={"n": str(number)}) for number in range(8)]
+    start(cluster, "urgent", priority=60)
+    cluster.machine.restore(b"".join(cluster.machine.snapshot()))
+
+    assert (len(cluster.state.deferred), len(cluster.state.deferred.templates)) == (6, 1)
+    assert [cluster.state.jobs[job.id] for job in jobs] == jobs
+    assert cluster.state.job_counts() == {"waiting": 9}
+    cluster.register()
+    ran = run(cluster)
+    assert (ran[0], sorted(ran[1:3])) == ("urgent", ["j0", "j1"])
+    assert sorted(ran[-2:]) == ["j6", "j7"]
+    assert len(ran) == 9
+
+
+def test_calls_behind_one_key_do_not_hold_up_another_key(cluster):
+    def call_for(key: str) -> GroupSpec:
+        return replace(CALL, limits=(LimitUse(LimitSpec("each", 1, key="customer"), (key,)),))
+
+    for number in range(5):
+        start(cluster, f"j{number}", call_for("busy"))
+
+    assert start(cluster, "other", call_for("idle")).uid not in cluster.state.deferred
+    assert len(cluster.state.deferred) == 3
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.tier(2)) for seed in range(1, 8))])
+def test_random_commands_keep_the_invariants_and_run_no_job_early_or_twice(cluster, seed):
+    random, ran = Random(seed), set[int]()
+    mirror: dict[int, Job] = {}
+    mirrored = 0
+    cluster.register(slots=1)
+    for step in range(200):
+        state, id = cluster.state, f"j{random.randrange(15)}"
+        uid = state.jobs[id].uid if id in state.jobs else 0
+        spec = JobSpec(
+            id,
+            (replace(CALL, count=random.choice([1, 1, 1, 2])),),
+            delay_ms=random.choice([0, 0, 30]),
+            unique=random.choice(["", "", "", "k"]),
+            queue_timeout_ms=random.choice([0, 0, 50]),
+        )
+        submit = SubmitJob(spec, f"t{step}", cluster.now_ms)
+        others = [CancelJob(id), PauseJob(id), ResumeJob(id), DeleteJob(id), RetryTasks(id, f"r{step}")]
+        with suppress(Rejected):
+            cluster.apply(random.choice([*[submit] * 5, *others, CancelTasks(uid, "g", 0, 1), ReleaseJobs((uid,))]))
+        cluster.now_ms += 2
+        if step % 9 == 0:
+            cluster.replies(*due(state, (), cluster.now_ms))
+            release(cluster)
+            for placement in cluster.schedule():
+                job = state.jobs[placement.job_id]
+                assert cluster.now_ms >= job.submitted_at_ms + job.spec.delay_ms
+                assert (job.uid * 2 + placement.start) not in ran
+                ran.add(job.uid * 2 + placement.start)
+                cluster.event(placement, "succeeded")
+        while changed := state.changed_since(mirrored, 2):
+            mirror.update((one.uid, one) for one in changed if isinstance(one, Job))
+            mirrored = changed[-1].mod_revision
+        assert all(mirror[uid] == state.job_of(uid) for uid in state.job_states)
+        if step % 20 == 0:
+            cluster.machine.restore(b"".join(cluster.machine.snapshot()))
+
+    replica = Cluster().machine
+    for entry in cluster.log:
+        replica.apply(entry)
+    assert replica.digest() == cluster.machine.digest()
+    cluster.now_ms += 30
+    run(cluster)
+    assert cluster.state.job_counts().keys() <= {"succeeded", "failed", "canceled", "paused"}
+
+
+def test_sorted_rows_behave_like_a_sorted_list(monkeypatch):
+    monkeypatch.setattr(sorted_rows, "CHUNK_ROWS_MAX", 4)
+    random, rows, expected = Random(1), sorted_rows.SortedRows(2), set[tuple[int, int]]()
+    for _ in range(500):
+        row = random.randrange(8), random.randrange(250, 260)
+        (rows.remove if row in expected else rows.add)(*row)
+        expected ^= {row}
+        middle = sorted(one for one in expected if (2,) <= one < (5, 255))
+
+        assert list(rows) == sorted(expected)
+        assert list(rows.between((2,), (5, 255))) == middle
+        assert rows.count((2,), (5, 255)) == len(middle)
