@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from tiflow.base.paths import absolute
 from tiflow.client.calls.future import CallFuture
-from tiflow.client.calls.queue import CLIENT_TTL_S, Gate, Queue
+from tiflow.client.calls.queue import CLIENT_TTL_S, Queue
 from tiflow.client.calls.runner import ClusterRunner
 from tiflow.client.display import notebook
 from tiflow.client.submission import check_imported, usable_slots
@@ -28,7 +28,7 @@ from tiflow.spec.options import EXECUTOR, check_options
 from tiflow.spec.parse import parse_selector
 
 FETCH_AHEAD = 4  #: number of large results of a `map` that are fetched in advance
-PER_CALL = ("retries", "timeout", "isolated")  #: options that cannot apply to several calls in one task
+PER_CALL = ("retries", "timeout", "isolated", "limit")  #: options that cannot apply to several calls in one task
 
 T = TypeVar("T")
 
@@ -52,8 +52,7 @@ class Executor(standard.Executor):
     ) -> None:
         check_imported()
         self._runner, self._options = runner, check_options(options, EXECUTOR)
-        self._limit = self._options.pop("concurrency", max_workers)
-        if self._limit is not None and self._limit <= 0:
+        if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         if not 1 <= client_ttl_s <= CLIENT_TTL_MS_MAX / 1_000:
             raise InvalidArgument(
@@ -70,14 +69,15 @@ class Executor(standard.Executor):
             if not callable(initializer):
                 raise TypeError("initializer must be a callable")
             templates.initializer = initializer, initargs
-        if self._limit is not None:
-            self._queue.limits = ((Gate(), self._limit),)
+        self._queue.max_workers = max_workers
 
     @cached_property
     def _max_workers(self) -> int:
         """As in the executors of the standard library. Dask submits only this many calls at a time."""
+        if self._queue.max_workers is not None:
+            return self._queue.max_workers
         selectors = tuple(parse_selector(text, "selectors") for text in self._options.get("selectors", ()))
-        return self._limit or max(usable_slots(self._runner.client._masters, selectors), os.cpu_count() or 1)
+        return max(usable_slots(self._runner.client._masters, selectors), os.cpu_count() or 1)
 
     @property
     def id(self) -> str:
@@ -112,8 +112,8 @@ class Executor(standard.Executor):
             raise ValueError("chunksize must be >= 1.")
         if chunksize > 1 and any({**self._options, **options_of(fn)}.get(name) for name in PER_CALL):
             raise InvalidArgument(
-                f"chunksize = {chunksize}: the options retries, timeout and isolated would apply to whole chunks; "
-                "leave it out"
+                f"chunksize = {chunksize}: the options retries, timeout, isolated and limit would apply to whole "
+                "chunks; leave it out"
             )
         timeout_s = seconds_of(timeout)
         end_s = None if timeout_s is None else timeout_s + time.monotonic()

@@ -64,7 +64,6 @@ class CallFuture(InputFuture):
     is_started = False
     is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
     kept: Outcome | None = None  #: has the location of a large result that is not wanted yet
-    gates: tuple[Any, ...] = ()  #: the gates that count the call as running
     _unread: BaseException | None = None
 
     def __init__(self, queue: Any, lane: Any, function_name: str) -> None:

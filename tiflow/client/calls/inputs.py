@@ -25,7 +25,7 @@ class Call(Struct, gc=False):
     arguments: Any  #: the same
     future: Any  #: its `CallFuture`
     template: Template
-    limits: tuple[tuple[Any, int], ...]  #: the gates that it must pass, each with its limit
+    limit_keys: bytes  #: see `GroupSpec.limit_keys`
     blobs: Sequence[Blob] = ()
     packed: Sequence[Packed] = ()  #: keeps the blobs until the job does
     is_in_order: bool = False  #: whether later calls of its queue must stay behind it

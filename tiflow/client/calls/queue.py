@@ -6,7 +6,6 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakSet
 
@@ -29,26 +28,6 @@ LABEL_CHARS_MAX = 60
 ABORT_S_MAX = 2.0  #: canceling is given up if no job ends for this long
 
 
-@dataclass
-class Gate:
-    """Counts the running calls of a function or an executor, and holds back those beyond their limit, in order."""
-
-    running: int = 0
-    waiting: deque[tuple[int, Call]] = field(default_factory=deque)
-
-    def enter(self, call: Call) -> None:
-        self.running += 1
-        call.future.gates += (self,)
-
-    def leave(self) -> None:
-        self.running -= 1
-        while self.waiting and self.running < self.waiting[0][0]:
-            _, call = self.waiting.popleft()
-            if not call.future.is_claimed:
-                self.enter(call)
-                call.future.queue.advance(call)
-
-
 class Queue:
     """The calls of `submit` and `map` through a connection, or the calls of an executor. Thread-safe.
 
@@ -58,7 +37,7 @@ class Queue:
     def __init__(self, client: Connection, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
         self.templates = Templates(client._blobs)
         self.unread = unread
-        self.limits: tuple[tuple[Gate, int], ...] = ()  #: applies to all its calls
+        self.max_workers: int | None = None  #: of an executor: calls beyond this number are held back, in order
         self.refusal: Exception | None = None  #: what further calls raise
         self.tally = Tally()  #: empty outside of notebooks, because counting takes time
         self.is_closed = False  #: whether the jobs end when the calls have ended
@@ -70,6 +49,8 @@ class Queue:
         self._lanes: dict[str, Lane] = {}  #: by job options; least recently used first
         self._id_counts: Counter[str] = Counter()  #: number of jobs for each id that the user has chosen
         self._link: Link | None = None
+        self._running: set[CallFuture] = set()  #: the calls that count toward `max_workers`
+        self._held: deque[Call] = deque()  #: the calls that wait for one of those to end
 
     def lane_for(self, name: str, options: dict[str, Any]) -> Lane:
         """Return the lane for job options. The caller holds the lock. Raises InvalidArgument."""
@@ -106,14 +87,14 @@ class Queue:
             self.advance(call)
 
     def advance(self, call: Call) -> None:
-        """Pass a call through its remaining gates to its job. The caller holds the lock."""
+        """Pass a call to its job, unless `max_workers` holds it back. The caller holds the lock."""
         if call.future.is_claimed:
             return
-        for gate, limit in call.limits[len(call.future.gates) :]:
-            if gate.waiting or gate.running >= limit:
-                gate.waiting.append((limit, call))
+        if self.max_workers is not None and call.future not in self._running:
+            if len(self._running) >= self.max_workers:
+                self._held.append(call)
                 return
-            gate.enter(call)
+            self._running.add(call.future)
         lane = call.future.lane
         if lane.job is None or not lane.job.accepts_calls:
             lane.job = self._new_job(lane)
@@ -133,9 +114,11 @@ class Queue:
 
     def release(self, future: CallFuture) -> None:
         """Let other calls run in place of one that has ended. The caller holds the lock."""
-        gates, future.gates = future.gates, ()
-        for gate in gates:
-            gate.leave()
+        if self.max_workers is None:
+            return
+        self._running.discard(future)
+        while self._held and len(self._running) < self.max_workers:
+            self.advance(self._held.popleft())
 
     def finish(self, future: CallFuture, outcome: Any) -> None:
         """End a future, unless another thread does. For `outcome`, see `CallFuture.resolve`."""
