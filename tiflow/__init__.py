@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from tiflow.sdk.waiting import as_completed, gather, wait
     from tiflow.sdk.workflow import Workflow, signal, sleep, workflow
     from tiflow.spec.job_file import load_job
+    from tiflow.spec.limit_option import Limit
 
 __version__ = "0.1.0.dev0"
 __all__ = [
@@ -46,6 +47,7 @@ __all__ = [
     "Client",
     "Future",
     "Job",
+    "Limit",
     "NotFound",
     "Ref",
     "RemoteError",
@@ -72,6 +74,7 @@ _MODULES = {
     "Client": "tiflow.client.client",
     "Future": "tiflow.python.future",
     "Job": "tiflow.client.job",
+    "Limit": "tiflow.spec.limit_option",
     "NotFound": "tiflow.errors",
     "Ref": "tiflow.client.shipping.refs",
     "RemoteError": "tiflow.errors",

@@ -30,6 +30,7 @@ COMMANDS = {
         "job": ("job:job", "Run, inspect and manage jobs."),
         "deploy": ("schedules.deploy:deploy", "Deploy workflows, or a job file with a schedule."),
         "schedule": ("schedules.schedule:schedule", "Inspect, pause and trigger schedules."),
+        "limit": ("access.limit:limit", "List, change and pause limits on concurrency and rate."),
     },
     "Watch the cluster": {
         "status": ("admin.status:status", "Show the state of the cluster, and what needs attention."),

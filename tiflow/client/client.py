@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, over
 from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
 from tiflow.client.admin.cluster import Admin
+from tiflow.client.admin.limits import Limits
 from tiflow.client.admin.projects import Projects
 from tiflow.client.admin.secrets import Secrets
 from tiflow.client.admin.tokens import Tokens
@@ -47,6 +48,7 @@ class Client(Connection):
     """
 
     projects: Projects  #: projects with their quotas; see `Projects`
+    limits: Limits  #: limits on concurrency and rate; see `Limits`
     tokens: Tokens  #: tokens of people and programs; see `Tokens`
     secrets: Secrets  #: secrets of jobs; see `Secrets`
     admin: Admin  #: masters, executors and the audit log; see `Admin`
@@ -54,6 +56,7 @@ class Client(Connection):
 
     def _attach(self) -> None:
         self.projects = Projects(self._masters)
+        self.limits = Limits(self)
         self.tokens = Tokens(self._masters)
         self.secrets = Secrets(self._masters)
         self.admin = Admin(self._masters)

@@ -1,7 +1,7 @@
 """Starts jobs: calls, maps, commands and job files. A returned job is on a majority of the masters' disks."""
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from pathlib import Path
 from threading import Event
@@ -17,6 +17,7 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import refs, ship
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import AlreadyExists, InvalidArgument, OutcomeUnknown, Unavailable
+from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -24,6 +25,7 @@ from tiflow.spec import job_file, sources
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import in_project, job_spec, with_options
+from tiflow.spec.limit_option import with_item_keys, with_keys
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.names import project_in
 from tiflow.spec.options import COMMAND, START, check_options, plain
@@ -77,10 +79,26 @@ def _start_python(
 ) -> Job[Any]:
     given = check_options(options, START)
     submission.check_imported()
+    if not isinstance(function, str):  # for a name, the worker checks that `concurrency` is among the options
+        given = with_own_limit(given, function)
+    key_reader = KeyReader(function, given)
+    keys: list[tuple[str, ...]] = []
+    if key_reader.names:
+        items = _noting_keys(items, key_reader, keys)
     with upload_for(client, given) as upload:
         work, blocks, attachments = submission.python_work(function, items, path, upload)
         group = _group(work, given, count=items_count(blocks), items=blocks, attachments=attachments)
-        return ship_and_submit(client, job_spec((group,), given, is_call=is_call), upload)
+        return ship_and_submit(client, job_spec((with_keys(group, keys),), given, is_call=is_call), upload)
+
+
+def _noting_keys(items: Iterable[Any], reader: KeyReader, keys: list[tuple[str, ...]]) -> Iterator[Any]:
+    """Yield the items, and append the keys of their calls to `keys`."""
+    for item in items:
+        if type(item) is submission.Arguments:
+            keys.append(reader.keys(item.args, item.kwargs))
+        else:
+            keys.append(reader.keys((item,), {}))
+        yield item
 
 
 def start_command(
@@ -110,7 +128,7 @@ def start_command(
         count = 1
     work = job_file.command(argv, os.fspath(cwd), result, current_directory())
     submission.check_imported()
-    group = _group(work, given, count=count, items=blocks, stdin=stdin)
+    group = with_item_keys(_group(work, given, count=count, items=blocks, stdin=stdin))
     return ship_and_submit(client, job_spec((group,), given), upload_for(client, given))
 
 

@@ -157,6 +157,7 @@ def call_by_name(name: str, given: Collection[str], /, *args: Any, **kwargs: Any
     """Import the function ``"module:name"``, and call it. See `check_named` for `given`."""
     function = pkgutil.resolve_name(name)
     check_named(name, function, given)
+    running.callee = function
     return function(*args, **kwargs)
 
 

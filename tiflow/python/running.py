@@ -94,6 +94,7 @@ class CurrentAttempt(NamedTuple):
 
 
 current: CurrentAttempt | None = None  #: while a workflow or a step runs; other tasks have environment variables
+callee: object = None  #: what `run` has called last, until that call has passed the check of its limits
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: its packages and their attachment, which the jobs of its tasks get, too
@@ -122,6 +123,8 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
     exits when it leaves the function.
     """
+    global callee
+    callee = function
     pid = os.getpid()
     try:
         value = function(*args, **kwargs)

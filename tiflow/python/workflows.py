@@ -11,10 +11,12 @@ from msgspec.structs import replace
 
 from tiflow.python import packing, pickler
 from tiflow.python.encoding import encode_plain
+from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import Function
 from tiflow.spec.items import items_encode
+from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
-from tiflow.spec.options import SCHEDULE_KINDS, WORKFLOW, check_options
+from tiflow.spec.options import SCHEDULE_KINDS, WORKFLOW, check_options, plain
 from tiflow.spec.steps import NEEDS_MAX, Data
 
 PLAIN_BYTES_MAX = 4 << 10
@@ -130,4 +132,12 @@ def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dic
     """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
     options = {name: value for name, value in workflow.explicit_options.items() if name not in SCHEDULE_KINDS}
     jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
-    return check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
+    given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
+    return with_own_limit(given, workflow)
+
+
+def with_argument_keys(spec: JobSpec, workflow: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JobSpec:
+    """Return the job of a workflow with the keys that its arguments give its limits. Raises InvalidArgument."""
+    limits = {"limit": plain(workflow.explicit_options.get("limit", []))}
+    keys = KeyReader(workflow, limits).keys(args, kwargs)
+    return replace(spec, groups=(with_keys(spec.groups[0], [keys]),))

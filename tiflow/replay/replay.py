@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
 from tiflow.python import running, workflows
+from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt, Process
@@ -21,6 +22,7 @@ from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
+from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import GroupSpec, Millis, Ulimits
 from tiflow.spec.options import STEP, check_options, retry_policy
 from tiflow.spec.steps import (
@@ -49,6 +51,7 @@ class _Unsent(Struct):
     name: str
     begin: list[StepSpec] = []
     items: list[Arguments] = []
+    keys: list[tuple[str, ...]] = []  #: for the limits of the group
 
 
 class Replay:
@@ -60,7 +63,6 @@ class Replay:
         self._waiter = Waiter(self.ledger, store, self.flush)
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
-        self._limited: dict[object, list[int]] = {}  #: the calls with `concurrency`, by name of the function
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
     # ---- calls of tasks
@@ -131,18 +133,16 @@ class Replay:
         return [self._submit(function, *call) for call in calls]
 
     def _submit(self, task: Function, args: Any, kwargs: Any) -> StepFuture:
-        function, options = callable_of(task), check_options(task.explicit_options, STEP)
+        function = callable_of(task)
+        options = with_own_limit(check_options(task.explicit_options, STEP), task)
+        keys = KeyReader(task, options).keys(args, kwargs)
         spec = self._next(CALL, task, args, kwargs)
-        before: tuple[int, ...] = ()
-        if most := options.get("concurrency"):
-            earlier = self._limited.setdefault((task.__module__, task.__qualname__), [])
-            before = (earlier[-most],) if len(earlier) >= most else ()
-            earlier.append(spec.number)
         if (known := self.ledger.steps.get(spec.number)) is not None:
-            self._inputs[spec.number] = known.spec.needs[: -len(before) or None]
+            self._inputs[spec.number] = known.spec.needs
         elif (dumped := self._dump(spec, (args, kwargs))) and (unsent := self._unsent_for(spec, function, options)):
             self._inputs[spec.number] = dumped[1]
-            self._add(unsent, replace(spec, needs=dumped[1] + before), dumped[0], len(dumped[1]))
+            self._add(unsent, replace(spec, needs=dumped[1]), dumped[0], len(dumped[1]))
+            unsent.keys.append(keys)
             is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
             if is_large or self._unsent_steps == BEGIN_MAX:
                 self.flush()
@@ -194,7 +194,7 @@ class Replay:
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         for unsent in batches:
             group = workflows.with_items(unsent.group, f"{unsent.name}-{unsent.begin[0].number}", unsent.items)
-            self.ledger.send(begin=tuple(unsent.begin), group=group, **fields)
+            self.ledger.send(begin=tuple(unsent.begin), group=with_keys(group, unsent.keys), **fields)
 
     # ---- other steps
 
@@ -216,6 +216,7 @@ class Replay:
             args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
             item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
             child = specs.child(self._attempt, function, item, id)
+            child = workflows.with_argument_keys(child, function, args, kwargs)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:

@@ -60,6 +60,7 @@ from tiflow.views.records import (
     JobPage,
     JobStory,
     JobUpdate,
+    LimitInfo,
     MasterInfo,
     MemberReply,
     PoolInfo,
@@ -611,6 +612,28 @@ class DeleteProject(Request[None], frozen=True):
 
     right = Right(ADMIN)
     name: Text
+
+
+# ---- limits
+
+
+class ListLimits(Request[tuple[LimitInfo, ...]], frozen=True):
+    """List the limits of all projects that the caller may see."""
+
+    right = Right(VIEWER)
+    reads = True
+
+
+class SetLimit(Request[LimitInfo], frozen=True):
+    """Override, pause or resume a limit. Fields that are None do not change."""
+
+    right = Right(SUBMITTER, project="project")
+    name: Text
+    project: Name = DEFAULT_PROJECT
+    concurrency: Count | None = None  #: 0 means unlimited
+    rate: Text | None = None  #: such as "10/s"; "" means unlimited
+    paused: bool | None = None
+    reset: bool = False  #: whether earlier overrides are dropped first
 
 
 # ---- executors

@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from tiflow.python.future import Future
+from tiflow.python.limits import KeyReader, check_plain_call
 from tiflow.python.runner import (
     Function,
     Runner,
@@ -39,12 +40,18 @@ class Task(Function, Generic[P, R]):
 
     def __init__(self, function: Callable[P, R] | str, options: Options) -> None:
         super().__init__(function, options)
-        check_options({**self.explicit_options, **options}, TASK)  # reports mistakes at the line that has them
+        given = check_options({**self.explicit_options, **options}, TASK)
+        KeyReader(self, given)  # these checks report mistakes at the line that has them
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run the function in this process, without its options. In a workflow, the call is a recorded step."""
+        """Run the function in this process, without its options. In a workflow, the call is a recorded step.
+
+        Raises:
+            FailedPrecondition: The caller is another task, and the call would escape a limit.
+        """
         runner = replay_runner()
         if runner is None:
+            check_plain_call(self)
             return call_locally(self.run_here, args, kwargs)  # type: ignore[no-any-return]
         return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
 

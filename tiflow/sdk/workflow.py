@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, over
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
+from tiflow.python.limits import KeyReader, check_plain_call
 from tiflow.python.runner import Function, replay_runner, start_in_thread, wait_ms
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
@@ -30,10 +31,12 @@ class Workflow(Function, Generic[P, T]):
 
     def __init__(self, function: Callable[P, T], options: Mapping[str, Any]) -> None:
         super().__init__(function, options)
-        check_options({**self.explicit_options, **options}, DEPLOY)  # reports mistakes at the line that has them
+        given = check_options({**self.explicit_options, **options}, DEPLOY)
+        KeyReader(self, given)  # these checks report mistakes at the line that has them
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run the function in this process, without its options. In another workflow, it takes steps for that one."""
+        check_plain_call(self)
         return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":

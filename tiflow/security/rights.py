@@ -133,6 +133,8 @@ RIGHTS: Final = {
     "POST /api/v1/schedules/{name}/pause": _SUBMIT,
     "POST /api/v1/schedules/{name}/resume": _SUBMIT,
     "POST /api/v1/schedules/{name}/trigger": _SUBMIT,
+    "GET /api/v1/limits": _VIEW,
+    "POST /api/v1/limits": _SUBMIT,
     "GET /api/v1/projects": _VIEW,
     "GET /api/v1/projects/{name}": _VIEW,
     "PUT /api/v1/projects/{name}": _OPERATE,

@@ -29,6 +29,7 @@ from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
     MASTER_GROUP,
@@ -220,6 +221,8 @@ def with_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
             groups.append(group)
             continue
         changed = with_call_options(group, given, os.getcwd())
+        if "limit" in given:
+            changed = with_item_keys(changed)
         if "selectors" in given:
             needed = [selector for selector in group.selectors if is_automatic(selector.key)]
             changed = replace(changed, selectors=(*changed.selectors, *needed))
@@ -359,7 +362,7 @@ def _group(
 def _with_table(group: GroupSpec, table: Mapping[str, Any], at: str, directory: Path | None) -> GroupSpec:
     given = _checked(table, CALL_KINDS, _place_of(group.work), at)
     try:
-        return with_call_options(group, given, None if directory is None else str(directory))
+        return with_item_keys(with_call_options(group, given, None if directory is None else str(directory)))
     except InvalidArgument as error:
         raise InvalidArgument(f"{at}{error}") from None
 

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from tiflow.base.arguments import check_type
 from tiflow.base.values import duration_ms, parse_bytes, show
 from tiflow.errors import InvalidArgument
+from tiflow.spec.limit_option import Limit, as_table, parse_limits, with_limits
 from tiflow.spec.model import (
     ATTEMPTS_MAX,
     DAY_MS,
@@ -91,7 +92,10 @@ class Options(TypedDict, total=False):
         Literal["show", "log"] | None
     )  #: whether submitted calls print their output in this process, or only log it
     setup: str | None  #: ``"module:function"`` that each worker process calls once, before it imports your code
-    concurrency: int | None  #: maximum number of calls that run at the same time, within one job or one connection
+    #: limits that each attempt acquires before it starts: a `Limit`, the name of an existing limit, or a list of these
+    limit: Limit | str | Sequence[Limit | str] | None
+    #: maximum number of calls of the function that run at the same time in the project; of a command, in its job
+    concurrency: int | None
     keep_warm: Duration | None  #: how long an idle worker process waits for the next call; 10 minutes by default
     isolated: bool | None  #: whether each call runs in a new process
 
@@ -255,6 +259,7 @@ CALL_KINDS = {
     "outputs": Kind(list[str], lambda value, key: tuple(value)),
     "output": Kind(Literal["show", "log"]),
     "setup": Kind(str),
+    "limit": Kind(str | dict[str, Any] | list[str | dict[str, Any]], parse_limits),
     "concurrency": _number(1, TASKS_PER_JOB_MAX),
     "keep_warm": _duration(0, DAY_MS),
     "isolated": Kind(bool),
@@ -321,7 +326,7 @@ STEP = Place(
 )
 WORKFLOW = Place(
     "a workflow",
-    _NEEDS | _FILES | _PROCESS | {"packages", "env"} | _JOB - {"max_failures"},
+    _NEEDS | _FILES | _PROCESS | {"packages", "env", "limit", "concurrency"} | _JOB - {"max_failures"},
     "set it on the tasks of the workflow instead; deadline limits the time of the whole workflow",
 )
 DEPLOY = WORKFLOW._replace(options=WORKFLOW.options | frozenset(SCHEDULE_KINDS))
@@ -390,6 +395,8 @@ def plain(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, os.PathLike):
         return os.fspath(value)
+    if isinstance(value, Limit):
+        return as_table(value)
     if isinstance(value, type) and issubclass(value, BaseException):
         return f"{value.__module__}:{value.__qualname__}"
     if isinstance(value, list | tuple | set | frozenset):
@@ -441,7 +448,6 @@ GROUP_FIELDS = {
     "secrets": "secrets",
     "outputs": "outputs",
     "setup": "setup",
-    "concurrency": "concurrency",
     "keep_warm": "keep_warm_ms",
     "isolated": "isolated",
 }
@@ -456,6 +462,8 @@ def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str
     Raises:
         InvalidArgument: `packages` is invalid.
     """
+    if "limit" in given or "concurrency" in given:
+        group = with_limits(group, given)
     fields = {field: parsed(given, name) for name, field in GROUP_FIELDS.items() if name in given}
     if not _RETRY.isdisjoint(given):
         fields["retry"] = retry_policy(given).with_defaults(group.retry)

@@ -17,6 +17,7 @@ from tiflow.base.paths import with_slashes
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
 from tiflow.spec.validate import check_not_after
 
@@ -108,7 +109,7 @@ def _with_items(group: GroupSpec) -> GroupSpec:
     check_not_after(group)
     names = read_items(group.items_glob, group.items_file, chars_max=CHARS_MAX)
     items = items_encode(_as_sent(names, group.files) if group.items_glob and group.files else names)
-    return replace(group, count=items_count(items), items=items, items_glob="", items_file="")
+    return with_item_keys(replace(group, count=items_count(items), items=items, items_glob="", items_file=""))
 
 
 def _as_sent(paths: list[str], files: Files) -> list[str]:

@@ -578,6 +578,22 @@ class Checkpoint(Struct, frozen=True):
         return CheckpointInfo(self.key, self.size, self.attempt, self.updated_at_ms)
 
 
+class LimitInfo(Struct, frozen=True):
+    """A limit, with the values that apply now and its use. The numbers are sums over its keys."""
+
+    name: str
+    project: str
+    concurrency: int  #: attempts that may run at the same time, per key; 0 means unlimited
+    rate: str  #: starts per window and key, such as "10/1s"; "" means unlimited
+    key: str  #: the parameter whose values have counters of their own; "" if there is none
+    paused: bool  #: whether no attempts start
+    declared_concurrency: int  #: the value that applies after a reset
+    declared_rate: str  #: the value that applies after a reset
+    running: int  #: attempts and workflows that hold the limit
+    waiting: int  #: calls that need the limit and have not started, for whatever reason
+    recent_starts: int  #: starts within the window of the rate; 0 without a rate
+
+
 class SecretInfo(Struct, frozen=True):
     """A secret, without its value."""
 

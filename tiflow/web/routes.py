@@ -121,6 +121,9 @@ ROUTES = (
     direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
     direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
 
+    direct("GET", "limits", "List limits and their use", api.ListLimits, key="limits"),
+    direct("POST", "limits", "Change, pause, resume or reset a limit", api.SetLimit, (404, 429)),
+
     direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
     RestRoute("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),
     direct("PUT", "projects/{name}", "Create or change a project", api.SetProject, (429,)),

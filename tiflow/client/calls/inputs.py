@@ -25,7 +25,7 @@ class Call(Struct, gc=False):
     arguments: Any  #: the same
     future: Any  #: its `CallFuture`
     template: Template
-    limit_keys: bytes  #: see `GroupSpec.limit_keys`
+    keys: tuple[str, ...]  #: one for each of its limits that has keys
     blobs: Sequence[Blob] = ()
     packed: Sequence[Packed] = ()  #: keeps the blobs until the job does
     is_in_order: bool = False  #: whether later calls of its queue must stay behind it

@@ -32,6 +32,7 @@ from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.blobs import ResultFile
 from tiflow.spec.items import items_encode
+from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import POOL_BYTES_MAX, POOL_GROUPS_MAX, SPEC_BYTES_MAX, GroupSpec, JobSpec
 from tiflow.views.records import JobUpdate, PoolInfo
 
@@ -85,7 +86,7 @@ class _Draft:
     attachments: Attachments = field(default_factory=Attachments)
 
     def spec(self, reader: str) -> GroupSpec:
-        base = self.template.group
+        base = with_keys(self.template.group, [call.keys for call in self.calls])
         work = replace(base.work, functions=tuple(self.functions), main=pickler.dump_main())
         if self.template.shows_output:
             work = replace(work, reader=reader)
@@ -333,6 +334,8 @@ class CallsJob:
                 self.pending.popleft()
                 continue
             more = len(call.arguments) + 16 + 100 * len(call.blobs)
+            for key in call.keys:
+                more += 4 * len(key) + 3  # in UTF-8
             if draft is None:
                 more += len(call.function) + 200 * len(call.template.group.attachments)
                 more += len(call.template.group.work.initializer) + 5_000  # type: ignore[union-attr]

@@ -5,12 +5,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
-from weakref import WeakValueDictionary
 
 from tiflow.client import by_name, starting
 from tiflow.client.calls.future import CallFuture, Unread
 from tiflow.client.calls.inputs import Call, Inputs
-from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Gate, Queue
+from tiflow.client.calls.queue import CLIENT_TTL_S, LABEL_CHARS_MAX, Queue
 from tiflow.client.connection import Connection
 from tiflow.client.display import notebook
 from tiflow.client.shipping.refs import Packed, Packer
@@ -19,6 +18,7 @@ from tiflow.client.submission import check_imported
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, pickler
+from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import APP_VARIABLE, Arguments, Function, callable_of, name_of
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
@@ -37,7 +37,6 @@ class ClusterRunner:
         self._queues: list[Queue] = []  #: until they have ended, and their results were fetched
         self.queue = self.new_queue(CLIENT_TTL_S)  #: of `submit` and `map`
         self._inputs = Inputs()
-        self._gates: WeakValueDictionary[object, Gate] = WeakValueDictionary()  #: by function
         self._refusal = ""
         self._is_closing = False
 
@@ -85,25 +84,23 @@ class ClusterRunner:
         project = options.get("project") or project_in(options.get("id", ""), self.client.project) or DEFAULT_PROJECT
         call_options = {key: value for key, value in options.items() if key not in JOB_KINDS}
         job_options = {key: value for key, value in options.items() if key in JOB_KINDS} | {"project": project}
-        template = queue.templates.get(name, project, call_options)
+        key_reader = KeyReader(named, call_options)
+        template = queue.templates.get(name, project, with_own_limit(call_options, named))
         with self.lock:
             lane = queue.lane_for(name, job_options)
             packer = self._inputs.packers.get(project)
             if packer is None:
                 packer = self._inputs.packers[project] = Packer(Upload(self.client._blobs, project, is_deferred=True))
-            limits = queue.limits
-            if "concurrency" in options:
-                key = getattr(named, "__module__", ""), getattr(named, "__qualname__", name)
-                limits = ((self._gates.setdefault(key, Gate()), options["concurrency"]), *limits)
         futures, ready, pickled = [], [], None
         for args, kwargs in arguments:
+            keys = key_reader.keys(args, kwargs)
             future = CallFuture(queue, lane, name)
             future.is_wanted = is_wanted
             futures.append(future)
             try:
                 if pickled is None:
                     pickled = calls.PickledFunction(function, packer, may_change=not isinstance(arguments, Sequence))
-                call = Call(pickled.pickled, pickled.dump_arguments(args, kwargs), future, template, limits)
+                call = Call(pickled.pickled, pickled.dump_arguments(args, kwargs), future, template, keys)
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
                 for note in pickler.describe_problem_globals(function):
                     error.add_note(note)

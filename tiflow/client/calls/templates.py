@@ -18,6 +18,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.python import calls, versions
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.spec.items import items_encode
+from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import GroupSpec, Python
 from tiflow.spec.options import with_call_options
 from tiflow.spec.validate import check_group
@@ -72,12 +73,13 @@ class Templates:
             )
             shipped = _remember(self._shipped, files_key, self._ship(work, project, files, modules))
         base, upload = shipped
-        others = {key: value for key, value in options.items() if key not in (*_SHIPPED, "concurrency")}
+        others = {key: value for key, value in options.items() if key not in _SHIPPED}
         group = with_call_options(base, others, current_directory())
         if "selectors" in others:  # they have replaced the selector of the Python version
             group = replace(group, selectors=group.selectors + base.selectors)
         any_call = Python("a:b", attached=True)
-        check_group(replace(group, work=any_call, items=items_encode([None])))
+        any_keys = [("",) * len(group.limits)]
+        check_group(with_keys(replace(group, work=any_call, items=items_encode([None])), any_keys))
         return _remember(self._complete, key, Template(name, group, upload, options.get("output") != "log"))
 
     def clear(self) -> None:

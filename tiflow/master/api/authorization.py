@@ -73,7 +73,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
     if right.job or right.uid:
         return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
     if right.project:
-        return "data", request.project
+        return getattr(request, "name", "data"), request.project
     name: str = getattr(request, "name", "")
     if right.schedule:
         return name, names.project_in(name)

@@ -10,6 +10,7 @@ from tiflow.master.api.executors import ExecutorService
 from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.joining import JoinService
+from tiflow.master.api.limits import LimitService
 from tiflow.master.api.masters import MasterService
 from tiflow.master.api.members import MemberService
 from tiflow.master.api.open_join import OpenJoinService
@@ -57,6 +58,7 @@ class Services:
         self.members = MemberService(context, self.jobs)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context, self.jobs)
+        self.limits = LimitService(context)
         self.executors = ExecutorService(context, activity)
         self.masters = MasterService(context, storage, holder, upgrade_timer)
         self.hosts = HostService(context, holder.store)
@@ -125,6 +127,8 @@ class Services:
             api.SetProject: self.projects.set_project,
             api.ListProjects: self.projects.list_projects,
             api.DeleteProject: self.projects.delete_project,
+            api.ListLimits: self.limits.list_limits,
+            api.SetLimit: self.limits.set_limit,
             api.ListExecutors: self.executors.list_executors,
             api.DrainExecutor: self.executors.drain_executor,
             api.UndrainExecutor: self.executors.undrain_executor,

@@ -1,0 +1,79 @@
+"""`tiflow limit`."""
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common.command import Group
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.job_file import project_option
+from tiflow.cli.common.output import print_data, print_table
+
+if TYPE_CHECKING:
+    from tiflow.views.records import LimitInfo
+
+_COLUMNS = ("PROJECT", "NAME", "STATE", "CONCURRENCY", "RATE", "KEY", "RUNNING", "WAITING", "STARTS")
+
+
+@click.group(cls=Group)
+def limit() -> None:
+    """List, change and pause limits on concurrency and rate.
+
+    \b
+    Example: tiflow limit set mail --rate 2/s
+    """
+
+
+@limit.command(name="list", reads=True)
+def list_() -> None:
+    """List limits, with their running and waiting calls.
+
+    STARTS counts the attempts that have started within the window of the rate.
+
+    \b
+    Example: tiflow limit list
+    """
+    limits = connect().limits.list()
+    if not print_data(limits):
+        _print_limits(limits)
+
+
+@limit.command(name="set")
+@click.argument("name")
+@click.option("--concurrency", type=click.IntRange(0), metavar="N", help="Attempts at a time; 0 means unlimited.")
+@click.option("--rate", metavar="RATE", help="Starts per window, such as 10/s or 5/10m; '' means unlimited.")
+@click.option("--pause/--resume", "paused", default=None, help="Start no attempts, or start them again.")
+@click.option("--reset", is_flag=True, help="Return to the declared concurrency and rate.")
+@project_option
+def set_(name: str, concurrency: int | None, rate: str | None, paused: bool | None, reset: bool, project: str) -> None:
+    """Create, change, pause or resume a limit.
+
+    The values win over those in the code until they are reset. Running attempts continue.
+
+    \b
+    Example: tiflow limit set mail --concurrency 2 --rate 100/m
+    """
+    if concurrency is None and rate is None and paused is None and not reset:
+        raise click.UsageError("nothing to change; give --concurrency, --rate, --pause, --resume or --reset")
+    info = connect().limits.set(name, concurrency=concurrency, rate=rate, paused=paused, reset=reset, project=project)
+    if not print_data(info):
+        _print_limits([info])
+
+
+def _print_limits(limits: Iterable["LimitInfo"]) -> None:
+    rows = []
+    for one in limits:
+        state = "paused" if one.paused else "active"
+        concurrency = _with_declared(one.concurrency, one.declared_concurrency)
+        rate = _with_declared(one.rate, one.declared_rate)
+        numbers = map(str, (one.running, one.waiting, one.recent_starts))
+        rows.append((one.project, one.name, state, concurrency, rate, one.key or "-", *numbers))
+    print_table(_COLUMNS, rows)
+
+
+def _with_declared(value: int | str, declared: int | str) -> str:
+    text = str(value or "-")
+    if declared and declared != value:
+        text += f" (declared {declared})"
+    return text

@@ -1,0 +1,56 @@
+"""Management of limits: `client.limits`."""
+
+from tiflow.base.arguments import check_type
+from tiflow.client.connection import Connection
+from tiflow.rpc import api
+from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.views.records import LimitInfo
+
+
+class Limits:
+    """The limits on concurrency and rate that `tiflow.Limit` and the option `concurrency` declare.
+
+    Example::
+
+        client.limits.set("mail", rate="2/s")
+    """
+
+    def __init__(self, client: Connection) -> None:
+        self._client = client
+
+    def list(self) -> tuple[LimitInfo, ...]:
+        """List the limits of all projects that you may see, with their use, sorted by project and name."""
+        return self._client._masters.call(api.ListLimits())
+
+    def set(
+        self,
+        name: str,
+        *,
+        concurrency: int | None = None,
+        rate: str | None = None,
+        paused: bool | None = None,
+        reset: bool = False,
+        project: str = "",
+    ) -> LimitInfo:
+        """Create, change, pause or resume a limit. Arguments that are None do not change.
+
+        The values win over those in the code until they are reset. Attempts that are running continue.
+
+        Args:
+            name: Name of the limit.
+            concurrency: Number of attempts that may run at the same time. 0 means unlimited.
+            rate: Starts per window, such as ``"10/s"``. ``""`` means unlimited.
+            paused: Whether no attempts start.
+            reset: Return to the declared concurrency and rate. This does not end a pause.
+            project: Default: the current project.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            NotFound: The limit does not exist, and neither a concurrency nor a rate is given.
+        """
+        check_type("name", name, str)
+        check_type("concurrency", concurrency, int | None)
+        check_type("rate", rate, str | None)
+        check_type("paused", paused, bool | None)
+        project = project or self._client.project or DEFAULT_PROJECT
+        return self._client._masters.call(api.SetLimit(name, project, concurrency, rate, paused, reset))

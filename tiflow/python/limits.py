@@ -1,0 +1,118 @@
+"""The limits of Python functions: their names and keys, and the rule for plain calls."""
+
+import functools
+import inspect
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import running
+from tiflow.python.runner import Function, layers, name_of
+from tiflow.spec.limit_option import key_of, parse_limits
+from tiflow.spec.limits import LimitSpec
+from tiflow.spec.options import plain
+
+
+def with_own_limit(given: Mapping[str, Any], function: Callable[..., Any] | str) -> dict[str, Any]:
+    """Return checked options in which `concurrency` has become a `limit` with the name of the function."""
+    options = dict(given)
+    if "concurrency" not in options:
+        return options
+    own = {"name": _limit_name(function), "concurrency": options.pop("concurrency")}
+    others = options.get("limit", [])
+    if not isinstance(others, list):
+        others = [others]
+    return options | {"limit": [*others, own]}
+
+
+def _limit_name(function: Any) -> str:
+    """Return module:qualname. A script is named after its file, so that different scripts share no limit."""
+    if isinstance(function, str):
+        return function
+    while isinstance(function, functools.partial):
+        function = function.func
+    module = getattr(function, "__module__", None) or type(function).__module__
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    if name.endswith("<lambda>"):
+        raise InvalidArgument("concurrency: a lambda has no name for its limit; use def, or a tiflow.Limit")
+    code = getattr(list(layers(function))[-1], "__code__", None)
+    if module == "__main__" and code is not None:
+        stem = os.path.splitext(os.path.basename(code.co_filename))[0]
+        if stem[:1].isalpha():  # the cells of a notebook have numbers, which change with each edit
+            module = stem
+    return f"{module}:{name}"
+
+
+class KeyReader:
+    """Finds the keys of a function's limits in the arguments of its calls.
+
+    Raises:
+        InvalidArgument: The key of a limit is not a parameter of the function.
+    """
+
+    def __init__(self, function: Callable[..., Any] | str, given: Mapping[str, Any]) -> None:
+        self.names: list[str] = []  #: the parameter of each limit that has keys
+        self._signature: inspect.Signature | None = None  #: None if only the name of the function is known
+        if "limit" in given:
+            self.names = [limit.key for limit in parse_limits(given["limit"], "limit") if limit.key]
+        if isinstance(function, Function):
+            function = function.function
+        if not self.names or isinstance(function, str):
+            return
+        try:
+            self._signature = inspect.signature(function)
+        except ValueError:  # some built-in functions have none
+            return
+        parameters = self._signature.parameters.values()
+        known = [one.name for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+        for name in self.names:
+            if name not in known:
+                raise InvalidArgument(
+                    f'limit.key = "{name}": is not a parameter of {name_of(function)}; its parameters are: '
+                    f"{', '.join(known) or 'none'}"
+                )
+
+    def keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, ...]:
+        """Return the keys of a call. Raises InvalidArgument."""
+        if not self.names:
+            return ()
+        values = kwargs
+        if self._signature is not None:
+            try:
+                bound = self._signature.bind_partial(*args, **kwargs)
+            except TypeError as error:
+                raise InvalidArgument(f"the arguments do not fit the function: {error}") from None
+            bound.apply_defaults()
+            values = bound.arguments
+        for name in self.names:
+            if name not in values:
+                raise InvalidArgument(f"argument {name}: is the key of a limit, but is missing; pass it by name")
+        return tuple(key_of(values[name], f"argument {name}") for name in self.names)
+
+
+def check_plain_call(function: Function) -> None:
+    """Raise FailedPrecondition if a plain call on the cluster would escape the limits of the function.
+
+    Two kinds of plain calls escape nothing: the worker's own call of the function, and a call whose limits the
+    running attempt holds already. A rate or a key cannot be shared in this way.
+    """
+    options, group = function.explicit_options, running.group
+    if group is None or not ("limit" in options or "concurrency" in options):
+        return
+    if any(isinstance(layer, Function) and layer.function is function.function for layer in layers(running.callee)):
+        running.callee = None
+        return
+    given = with_own_limit({name: plain(options[name]) for name in ("limit", "concurrency") if name in options}, function)
+    held = {use.limit.name for use in group.limits if _can_share(use.limit)}
+    name = function.__name__
+    for limit in parse_limits(given["limit"], "limit"):
+        if limit.name not in held or not _can_share(limit):
+            raise FailedPrecondition(
+                f"a plain call of {name} would escape the limit {limit.name}; write {name}.submit(...).result(), or "
+                f"{name}.options(limit=None, concurrency=None)(...) to run it here without its limits"
+            )
+
+
+def _can_share(limit: LimitSpec) -> bool:
+    return limit.rate is None and not limit.key
