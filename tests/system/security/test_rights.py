@@ -40,7 +40,7 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 #: Written independently of the rights in the code, so that a slip there fails.
 #: Each role also has the methods of the roles before it.
 ALLOWED = {
-    "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
+    "viewer": "List(Jobs|Tasks|Steps|Schedules|Limits|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",

@@ -52,4 +52,4 @@ class LimitService:
 def _rate_text(rate: Rate | None) -> str:
     if rate is None:
         return ""
-    return f"{rate.count}/{show_duration(rate.window_ms).replace(' ', '')}"
+    return f"{rate.count}/{show_duration(rate.window_ms)}"
