@@ -103,7 +103,9 @@ def check_plain_call(function: Function) -> None:
     if any(isinstance(layer, Function) and layer.function is function.function for layer in layers(running.callee)):
         running.callee = None
         return
-    given = with_own_limit({name: plain(options[name]) for name in ("limit", "concurrency") if name in options}, function)
+    given = with_own_limit(
+        {name: plain(options[name]) for name in ("limit", "concurrency") if name in options}, function
+    )
     held = {use.limit.name for use in group.limits if _can_share(use.limit)}
     name = function.__name__
     for limit in parse_limits(given["limit"], "limit"):

@@ -92,7 +92,7 @@ class Options(TypedDict, total=False):
         Literal["show", "log"] | None
     )  #: whether submitted calls print their output in this process, or only log it
     setup: str | None  #: ``"module:function"`` that each worker process calls once, before it imports your code
-    #: limits that each attempt acquires before it starts: a `Limit`, the name of an existing limit, or a list of these
+    #: limits that each attempt acquires first: a `Limit`, the name of an existing limit, or a list of these
     limit: Limit | str | Sequence[Limit | str] | None
     #: maximum number of calls of the function that run at the same time in the project; of a command, in its job
     concurrency: int | None

@@ -40,12 +40,12 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 #: Written independently of the rights in the code, so that a slip there fails.
 #: Each role also has the methods of the roles before it.
 ALLOWED = {
-    "viewer": "List(Jobs|Tasks|Steps|Schedules|Limits|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
+    "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
-    "|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|CloseGroups|CancelTasks|RenewClient"
-    "|WatchCalls|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
+    "|WatchCalls|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember|SetLimit",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",

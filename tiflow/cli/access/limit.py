@@ -46,7 +46,9 @@ def list_() -> None:
 @click.option("--pause/--resume", "paused", default=None, help="Start no attempts, or start them again.")
 @click.option("--reset", is_flag=True, help="Return to the declared concurrency and rate.")
 @project_option
-def set_(name: str, concurrency: int | None, rate: str | None, paused: bool | None, reset: bool, project: str) -> None:
+def set_(
+    name: str, concurrency: int | None, rate: str | None, paused: bool | None, reset: bool, project: str
+) -> None:
     """Create, change, pause or resume a limit.
 
     The values win over those in the code until they are reset. Running attempts continue.

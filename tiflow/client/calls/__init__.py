@@ -4,7 +4,7 @@ A call passes through these stages. Only the first one runs in the user's thread
 
 1. `runner` pickles the function and the arguments. `templates` turns the call options into the fields of a group.
 2. `inputs` holds back a call until the futures among its arguments are done and its large values are uploaded.
-3. `queue` holds back a call while the `max_workers` of its executor is reached. A connection has one queue, and so does
+3. `queue` holds back a call while its executor's `max_workers` is reached. A connection has one queue, and so does
    each executor. Calls with the same job options form a lane. The function's name is one of these options, as a
    label, so that lists of jobs can show it.
 4. `job` sends the calls of a lane to an open job. Calls with the same call options share a group. It reads their

@@ -13,8 +13,10 @@ from tiflow.raft.node import RaftNode
 from tiflow.sched.plan.scaling import Demands
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import JobState
+from tiflow.spec.limits import JOB_PREFIX
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
 
+LIMITS_SHOWN_MAX = 100  #: limits with the most waiting calls
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data
 
 
@@ -51,6 +53,19 @@ def write_raft(page: MetricsPage, raft: RaftNode) -> None:
     page.gauge("tiflow_raft_peer_lag_entries", "Entries that a follower has not acknowledged", lags, "peer")
     up = {peer.name: peer.connected and _is_recent(raft, peer.last_contact_ms) for peer in node.peers}
     page.gauge("tiflow_raft_peer_up", "1 if a follower has answered within the election timeout", up, "peer")
+
+
+def write_limits(page: MetricsPage, state: State) -> None:
+    used = state.limit_index.usage_of
+    named = (limit for limit in state.limits.values() if not limit.name.startswith(JOB_PREFIX))
+    busiest = nlargest(LIMITS_SHOWN_MAX, named, key=lambda limit: used(limit.id).waiting)
+    limits = {(limit.project, limit.name): limit for limit in busiest}
+    running = {labels: sum(used(limit.id).held.values()) for labels, limit in limits.items()}
+    page.gauge("tiflow_limit_running", "Attempts that hold a limit", running, "project", "limit")
+    waiting = {labels: used(limit.id).waiting for labels, limit in limits.items()}
+    page.gauge("tiflow_limit_waiting", "Calls that need a limit and have not started", waiting, "project", "limit")
+    paused = {labels: limit.paused for labels, limit in limits.items()}
+    page.gauge("tiflow_limit_paused", "1 if a limit is paused", paused, "project", "limit")
 
 
 def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:

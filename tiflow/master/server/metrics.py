@@ -122,6 +122,7 @@ class Monitoring:
         page.counter("tiflow_placement_refusals_total", "Samples of why a job waits", self._refusals, "filter")
         if leader is not None:  # the state of a follower may have any age
             self._work.projects.write_gauges(page, state)
+            gauges.write_limits(page, state)
             gauges.write_jobs(page, state, self._context.proposer.wall_ms())
             gauges.write_executors(page, state, leader.sessions, self._executor_groups)
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.leases.age_s())
