@@ -87,6 +87,8 @@ LINES = (
     Line("project set research --slots 4", records.ProjectInfo),
     Line("project list", list[records.ProjectInfo]),
     Line("project list research default", list[records.ProjectInfo]),
+    Line("limit set mail --rate 10/s --project research", records.LimitInfo),
+    Line("limit list", list[records.LimitInfo]),
     Line("secret put research/db", records.SecretInfo, stdin="word"),
     Line("secret list", list[records.SecretInfo]),
     Line("secret rotate-key", _keys(key=str)),
