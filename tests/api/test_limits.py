@@ -128,7 +128,7 @@ def test_calls_cannot_escape_a_limit_or_wait_for_their_own(cluster: Cluster):
         with pytest.raises(FailedPrecondition, match="would escape the limit database"):
             report.submit().result(LONG_S)
         assert report.options(limit=database).submit().result(LONG_S) == 1
-        with pytest.raises(tiflow.TiflowError, match="which its caller holds"):
+        with pytest.raises(tiflow.TaskFailed, match="which its caller holds"):
             nightly.start().result(LONG_S)
 
 
