@@ -4,10 +4,11 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import starmap
 from typing import Any, TypeVar
 
 import structlog
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition, Internal, NotFound, Rejected, TiflowError, Unavailable
@@ -23,7 +24,7 @@ from tiflow.sched.apply.machine import HANDLERS, Machine
 from tiflow.sched.apply.prune import PRUNE_MAX, prunable
 from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.query.blobs import Use
-from tiflow.sched.state.commands import AnyCommand, DeleteArchived, ExpireArchived, PruneJobs
+from tiflow.sched.state.commands import AnyCommand, DeleteArchived, ExpireArchived, PruneJobs, UnarchiveJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import ArchivedJob, Job, job_state
@@ -41,6 +42,7 @@ EXPIRE_MAX = 200  #: jobs per command
 BEHIND_MAX = 200
 BEHIND_PAUSE_S = 0.02  #: between two checks whether the disk has caught up
 PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
+SHARED_PARTS_MAX, SHARED_BYTES_MAX = 8, 128 << 10  #: a smaller job shares its commits when it is unarchived
 #: Recently read jobs with this many result rows or bytes in memory are cached, because a reader sends many requests.
 CACHED_ROWS_MIN, CACHED_BYTES_MIN, CACHED_JOBS_MAX, CACHED_S = 1_000, 100_000, 4, 30.0
 
@@ -55,6 +57,16 @@ class Retention(Struct, frozen=True):
     in_archive: Keep
     archive_bytes_max: int
     trusts_clock: Callable[[], bool]  #: no job expires by a clock that the other masters contradict
+
+
+class _Unarchiving(Struct, eq=False):
+    """A call of `Archive.unarchive`, and its outcome."""
+
+    job_id: str
+    uid: int
+    then: AnyCommand | None
+    found_uid: int = 0  #: 0: there is no such job
+    error: TiflowError | None = None
 
 
 class Archive:
@@ -82,6 +94,7 @@ class Archive:
         #: from the read of the archive until the resulting command is applied, so that the read is still true then.
         self._lock = asyncio.Lock()
         self._changes = Scope("archive changes")
+        self._unarchiving: list[_Unarchiving] = []  #: those that wait for the lock
         self._pinned: dict[int, float] = {}  #: by job uid: until when it is not pruned
         self._cached: dict[str, tuple[State, float]] = {}  #: by job id, with the time until which it is kept
         self._backups = 0  #: the number of backups that are being read
@@ -249,26 +262,67 @@ class Archive:
     async def unarchive(self, job_id: str, uid: int = 0, then: AnyCommand | None = None) -> None:
         """Return a job to the state if it is archived (see `job`), and keep it there for PINNED_S. Raises
         TiflowError, also if the job has expired, or if the command that is to follow would be rejected."""
-        if await self._change(lambda: self._unarchive(job_id, uid, then)) or self.mirror_of_expired is None:
+        request = _Unarchiving(job_id, uid, then)
+        self._unarchiving.append(request)
+        try:
+            await self._change(partial(self._unarchive_waiting, request))
+        finally:
+            if request in self._unarchiving:  # it was canceled before its turn
+                self._unarchiving.remove(request)
+        if request.error is not None:
+            raise request.error
+        if request.found_uid or self.mirror_of_expired is None:
             return
         found = await self.job(job_id, uid)
         if found is not None and found.jobs[job_id].expired:
             raise has_expired(job_id, f"it cannot be changed; `tiflow job run --from {shown(job_id)}` runs it again")
 
-    async def _unarchive(self, job_id: str, uid: int, then: AnyCommand | None) -> bool:
-        job = self._machine.state.jobs.get(job_id)
-        if job is None or uid not in (0, job.uid):
-            archived = await self._from_archive(job_id, uid)
-            if archived is None or not self._is_archived(*archived.job_ids):
-                return False
-            job = archived.jobs[job_id]
-            if then is not None:
-                await asyncio.to_thread(_check_accepted, archived, then)
-            saved = await self.read(partial(History.checkpoints, uid=job.uid))
-            for command in await asyncio.to_thread(unarchive_commands, archived, saved):
+    async def _unarchive_waiting(self, own: _Unarchiving) -> None:
+        """Serve all waiting requests with shared commits, unless another call has served `own` already. Otherwise a
+        retry of thousands of jobs would take several commits for each job, one after the other."""
+        if own not in self._unarchiving:
+            return
+        requests, self._unarchiving = self._unarchiving, []
+        small: list[tuple[_Unarchiving, AnyCommand]] = []
+        for request in requests:
+            try:
+                commands = await self._unarchive_commands(request)
+                if len(commands) <= SHARED_PARTS_MAX and len(msgpack.encode(commands)) <= SHARED_BYTES_MAX:
+                    small += [(request, command) for command in commands]
+                    continue
+                for command in commands:
+                    await self._proposer.propose(command, self._term)
+            except TiflowError as error:
+                request.error = error
+
+        async def propose(request: _Unarchiving, command: AnyCommand) -> None:
+            try:
                 await self._proposer.propose(command, self._term)
-        self._pinned[job.uid] = asyncio.get_running_loop().time() + PINNED_S
-        return True
+            except TiflowError as error:
+                request.error = request.error or error
+
+        await asyncio.gather(*starmap(propose, small))  # they are queued in this order, which `apply` checks
+        until_s = asyncio.get_running_loop().time() + PINNED_S
+        self._pinned.update((one.found_uid, until_s) for one in requests if one.found_uid and not one.error)
+
+    async def _unarchive_commands(self, request: _Unarchiving) -> list[UnarchiveJob]:
+        """Set `found_uid`, and return the commands that bring the job back if it is archived."""
+        job = self._machine.state.jobs.get(request.job_id)
+        if job is not None and request.uid in (0, job.uid):
+            request.found_uid = job.uid
+            return []
+        archived = await self._from_archive(request.job_id, request.uid)
+        if archived is None or not self._is_archived(*archived.job_ids):
+            return []
+        request.found_uid = archived.jobs[request.job_id].uid
+        saved = await self.read(partial(History.checkpoints, uid=request.found_uid))
+
+        def commands() -> list[UnarchiveJob]:
+            if request.then is not None:
+                _check_accepted(archived, request.then)
+            return unarchive_commands(archived, saved)
+
+        return await asyncio.to_thread(commands)
 
     async def _change(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run changes in turn, each to its end: the command of a canceled one could follow the next one's read."""
