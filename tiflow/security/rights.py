@@ -125,6 +125,7 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/logs": _VIEW,
     "GET /api/v1/jobs/{id}/result": _VIEW,
     "GET /api/v1/jobs/{id}/results": _VIEW,
+    "POST /api/v1/apps/{app}/functions/{function}/start": _SUBMIT,
     "GET /api/v1/schedules": _VIEW,
     "POST /api/v1/schedules": _SUBMIT,
     "GET /api/v1/schedules/{name}": _VIEW,

@@ -2,25 +2,36 @@
 
 from typing import Any
 
-from msgspec import Raw
+from msgspec import Raw, Struct, json
 from msgspec.structs import asdict
 
 from tiflow.base.values import parse_duration_ms
 from tiflow.rpc import api
+from tiflow.spec import names
 from tiflow.views.records import JobInfo
 from tiflow.web import jobs
 from tiflow.web.engine import Job, job_view
-from tiflow.web.errors import Unimplemented
 from tiflow.web.results import single_result
 from tiflow.web.route import Call, Parameters
 
+ELECTION_S = 5.0  #: how long a start waits for a leader
+READ_S_MAX = 4.0  #: time to read the result after the wait
 
-class Start(Parameters, frozen=True, kw_only=False):
-    """`args` is an array and `kwargs` an object. `options` are those of any call, such as `id` or `retries`."""
 
-    args: Raw = Raw(b"[]")  # as text, so that no number is rounded
-    kwargs: Raw = Raw(b"{}")
+class Start(Parameters, frozen=True):
+    """The arguments are converted by the type hints of the function. `options` are those of any call, such as `id`,
+    `delay` or `retries`."""
+
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
     options: dict[str, Any] = {}
+
+
+class Arguments(Struct, frozen=True):
+    """The arguments as the caller has written them, so that no number is rounded."""
+
+    args: Raw = Raw(b"[]")
+    kwargs: Raw = Raw(b"{}")
 
 
 class JobWithResult(Job, frozen=True):
@@ -30,8 +41,46 @@ class JobWithResult(Job, frozen=True):
     result_error: str = ""
 
 
-async def start_call(call: Call, function: str, start: Start) -> JobInfo:
-    raise Unimplemented("functions cannot be started by name yet")
+async def start_function(call: Call) -> JobWithResult:
+    wait_ms, function = _wait_ms(call), f"{call.path['app']}/{call.path['function']}"
+    job = await start_call(call, function, json.decode(call.raw_body or b"{}", type=Arguments), call.body.options)
+    # The job exists now. An error would make the caller start it again, so the answer is the last known state.
+    with suppress(TiflowError, TimeoutError):
+        async with asyncio.timeout(wait_ms / 1_000 + READ_S_MAX):
+            if wait_ms or job.ended:
+                await jobs.wait_for_end(call, job.id, job.uid, wait_ms)
+                return await _with_result(call, await call.ask(api.GetJob(job.id, uid=job.uid)))
+    unread = f"read it with GET /api/v1/jobs/{job.id}/result" if job.state == "succeeded" else ""
+    return JobWithResult(**asdict(job_view(job)), result_error=unread)
+
+
+async def start_call(call: Call, function: str, arguments: Arguments, options: dict[str, Any]) -> JobInfo:
+    """Start APP/FUNCTION. Raises TiflowError."""
+    options = {name.replace("-", "_"): value for name, value in options.items()}
+    id, project = _take_name(options, "id"), _take_name(options, "project")
+    if project and names.project_in(function, project) != project:
+        raise InvalidArgument(f"project = {project!r}: differs from the project of {function[:200]}; remove it")
+    text = api.JsonArguments(b"[%b,%b]" % (bytes(arguments.args), bytes(arguments.kwargs)))
+
+    def request(new_id: str, token: str, now_ms: int) -> api.StartCall:
+        return api.StartCall(
+            function=names.qualified(function, project),
+            arguments=text,
+            new_id=new_id,
+            token=token,
+            token_at_ms=now_ms,
+            options=options,
+            is_id_generated=not (id or call.key),
+        )
+
+    return await jobs.start(call, id, request, election_s=ELECTION_S)
+
+
+def _take_name(options: dict[str, Any], key: str) -> str:
+    name = options.pop(key, "")
+    if not isinstance(name, str):
+        raise InvalidArgument(f"options.{key} = {name!r:.80}: must be a string")
+    return name
 
 
 async def get_result(call: Call) -> JobWithResult:

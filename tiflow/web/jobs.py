@@ -12,7 +12,7 @@ from msgspec.structs import asdict, fields, replace
 from tiflow.base.clock import SystemClock
 from tiflow.base.ids import new_id
 from tiflow.base.values import parse_duration_ms
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Throttled, Unavailable
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
@@ -24,7 +24,8 @@ from tiflow.web.engine import OUR_STATES, OUR_TYPES, EngineJob, Job, job_view, s
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Empty, Paging, Parameters, convert
 
 WAIT_MS_MAX = 30_000
-START_S_MAX = 20.0
+START_S_MAX = 10.0  #: with the longest wait for a result, a start is still answered within ANSWER_S_MAX
+ELECTION_POLL_S = 0.1
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
 
@@ -161,22 +162,31 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
     return await start(call, spec.id, lambda id, token, now_ms: api.SubmitJob(replace(spec, id=id), token, now_ms))
 
 
-async def start(call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]]) -> JobInfo:
+async def start(call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]], *, election_s: float = 0.0) -> JobInfo:
     """Start a job. `request` takes its id, a token and the time. Without `id`, the id comes from the idempotency key,
-    or is generated."""
+    or is generated. Without a leader, the request is repeated for `election_s`."""
     token, now_ms = call.token(), SystemClock().now_ms()
     while not (id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
             generated = new_id(SystemRandom(), now_ms)
-            return await _submit(call, generated, request(generated, token, now_ms))
+            return await _submit(call, generated, request(generated, token, now_ms), election_s)
     id = id or f"k-{token[:20]}"
-    return await _submit(call, id, request(id, token, now_ms))
+    return await _submit(call, id, request(id, token, now_ms), election_s)
 
 
-async def _submit(call: Call, id: str, request: api.Request[JobInfo]) -> JobInfo:
+async def _submit(call: Call, id: str, request: api.Request[JobInfo], election_s: float) -> JobInfo:
     """Send a submission. An error after which the job may exist has its id."""
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + election_s
     try:
         async with asyncio.timeout(min(START_S_MAX, call.by.timeout_s)):
+            while loop.time() < until_s:
+                try:
+                    return _existing(await call.ask(request))
+                except Throttled:
+                    raise
+                except Unavailable:
+                    await asyncio.sleep(ELECTION_POLL_S)
             return _existing(await call.ask(request))
     except (TimeoutError, OutcomeUnknown) as cause:
         remedy = "the same idempotency key" if call.key else f"the id {id}"

@@ -119,6 +119,7 @@ class Call(Struct):
     headers: Mapping[str, str]
     without_leader: bool = False  #: whether a follower answers, which does not know sessions and members
     may_be_stale: bool = False  #: whether the follower answers if the leader does not
+    raw_body: bytes = b""
 
     @property
     def key(self) -> str:
@@ -214,7 +215,8 @@ class RestRoute(Struct, frozen=True):
             raise InvalidArgument(f"consistency = {wanted[:40]!r}: must be strong, available or stale")
         master.allow_stale(is_stale := wanted == "stale" or (wanted == "available" and is_leader))
         query = _query(request, self.query, self.ignored)
-        body = json_object(await read_body(request, BODY_BYTES_MAX))
+        raw_body = await read_body(request, BODY_BYTES_MAX)
+        body = json_object(raw_body)
         for name in self.ignored:
             body.pop(name, None)
         return Call(
@@ -227,6 +229,7 @@ class RestRoute(Struct, frozen=True):
             request.headers,
             is_stale and not is_leader,
             wanted == "available" and not is_leader,
+            raw_body,
         )
 
 

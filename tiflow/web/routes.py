@@ -110,6 +110,10 @@ ROUTES = (
     RestRoute("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),
               results.ResultQuery, errors=(409,)),
 
+    RestRoute("POST", "apps/{app}/functions/{function}/start", "Start a function, and optionally wait for its result",
+              functions.start_function, functions.JobWithResult, jobs.Wait, functions.Start, (409, 429),
+              takes_key=True),
+
     direct("GET", "schedules", "List schedules", api.ListSchedules, key="schedules"),
     RestRoute("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
               body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),

@@ -180,12 +180,15 @@ async def _start_job(call: Call, request: v1.StartJobRequest) -> AsyncGenerator[
             given = request.call
             args, kwargs = Raw(given.args_json.encode() or b"[]"), Raw(given.kwargs_json.encode() or b"{}")
             options = json_object(given.options_json.encode(), "options_json")
-            job = await functions.start_call(call, given.function, functions.Start(args, kwargs, options))
+            job = await functions.start_call(call, given.function, functions.Arguments(args, kwargs), options)
         case "job_json":
             job = await jobs.start_tree(call, json_object(request.job_json.encode(), "job_json"), "job_json")
         case _:
             raise InvalidArgument("StartJobRequest: must have call or job_json")
-    yield _job(job)
+    message = _job(job)
+    if job.state == "succeeded":  # the request was repeated
+        message.result_error = "read it with GetJob"
+    yield message
 
 
 async def _get_job(call: Call, request: v1.GetJobRequest) -> AsyncGenerator[v1.Job, None]:
