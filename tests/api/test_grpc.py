@@ -100,3 +100,11 @@ def test_failed_calls_of_one_function_are_retried_in_bulk(cluster: Cluster):
         id for id in (*ids, other) if "retried" in http.all(f"jobs/{id}/events?page_size=99", "events", "kind")
     ]
     assert retried == ids
+
+
+def test_an_unknown_function_is_refused_by_both_apis(channel: grpc.Channel, cluster: Cluster):
+    status, error = Http.of(cluster).send("POST", "apps/none/functions/f/start", {"args": [2**70]})
+    with pytest.raises(grpc.RpcError) as raised:
+        JobsStub(channel).StartJob(v1.StartJobRequest(call=v1.FunctionCall(function="none/f")))
+
+    assert (status, raised.value.code().name, raised.value.details()) == (404, "NOT_FOUND", error["message"])

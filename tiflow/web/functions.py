@@ -1,11 +1,14 @@
 """Starts the functions of apps with JSON arguments, and reads their JSON results."""
 
+import asyncio
+from contextlib import suppress
 from typing import Any
 
 from msgspec import Raw, Struct, json
 from msgspec.structs import asdict
 
 from tiflow.base.values import parse_duration_ms
+from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.views.records import JobInfo

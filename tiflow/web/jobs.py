@@ -12,7 +12,15 @@ from msgspec.structs import asdict, fields, replace
 from tiflow.base.clock import SystemClock
 from tiflow.base.ids import new_id
 from tiflow.base.values import parse_duration_ms
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Throttled, Unavailable
+from tiflow.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    Throttled,
+    Unavailable,
+)
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
@@ -162,7 +170,9 @@ async def start_tree(call: Call, tree: dict[str, Any], name: str, *, dry_run: bo
     return await start(call, spec.id, lambda id, token, now_ms: api.SubmitJob(replace(spec, id=id), token, now_ms))
 
 
-async def start(call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]], *, election_s: float = 0.0) -> JobInfo:
+async def start(
+    call: Call, id: str, request: Callable[[str, str, int], api.Request[JobInfo]], *, election_s: float = 0.0
+) -> JobInfo:
     """Start a job. `request` takes its id, a token and the time. Without `id`, the id comes from the idempotency key,
     or is generated. Without a leader, the request is repeated for `election_s`."""
     token, now_ms = call.token(), SystemClock().now_ms()

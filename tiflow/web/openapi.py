@@ -20,7 +20,7 @@ _EXAMPLES = {
     "NewSchedule": {"name": "nightly", "cron": "30 1 * * *", "job": _JOB},
     "ScheduleSettings": {"cron": "30 1 * * *", "job": _JOB},
     "Bulk": {"action": "pause", "ids": ["example"]},
-    "Start": {"args": ["book", 2], "id": "order-42"},
+    "Start": {"args": ["ada", 7], "options": {"retries": 3}},
     "Signal": {"name": "approved", "value": True},
     "SecretValue": {"value": "example"},
     "TokenSettings": {"name": "nightly", "role": "submitter", "ttl_ms": 86_400_000},

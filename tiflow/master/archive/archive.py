@@ -284,9 +284,11 @@ class Archive:
             return
         requests, self._unarchiving = self._unarchiving, []
         small: list[tuple[_Unarchiving, AnyCommand]] = []
-        for request in requests:
+        found = await asyncio.gather(*map(self._unarchive_commands, requests), return_exceptions=True)
+        for request, commands in zip(requests, found, strict=True):
             try:
-                commands = await self._unarchive_commands(request)
+                if isinstance(commands, BaseException):
+                    raise commands
                 if len(commands) <= SHARED_PARTS_MAX and len(msgpack.encode(commands)) <= SHARED_BYTES_MAX:
                     small += [(request, command) for command in commands]
                     continue
