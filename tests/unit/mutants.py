@@ -145,7 +145,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state/model.py", "held=bool(group.after)", "held=False"),
     ("state/commit.py", "and not group.held and not", "and not"),
     ("query/tasks.py", "rest = TaskState.SKIPPED if", "rest = TaskState.CANCELED if"),
-    ("apply/tasks.py", "if not job.started_at_ms or job.queue_deadline_at_ms:", "if False:"),
+    (
+        "apply/tasks.py",
+        "if not job.started_at_ms or job.queue_deadline_at_ms or job.version != version:",
+        "if False:",
+    ),
     ("apply/tasks.py", "<= state.bounds.placement_tasks_max", "<= 10 * state.bounds.placement_tasks_max"),
     # events
     ("apply/tasks.py", "min(group.cpu_us + event.cpu_us, AMOUNT_MAX)", "event.cpu_us"),

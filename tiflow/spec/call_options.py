@@ -81,7 +81,9 @@ def with_caller_options(spec: JobSpec, options: Mapping[str, Any]) -> JobSpec:
         return spec
     given = _checked(spec, options)
     for name in sorted(options.keys() - given.keys()):
-        if name in JOB_FIELDS or name in FOLLOW_UPS:
+        if name == "delay":
+            spec = replace(spec, delay_ms=0, start_at_ms=0)
+        elif name in JOB_FIELDS or name in FOLLOW_UPS:
             field = JOB_FIELDS.get(name, name)
             spec = replace(spec, **{field: getattr(_DEFAULT_JOB, field)})
     spec = with_job_options(spec, given, None)

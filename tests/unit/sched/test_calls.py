@@ -98,6 +98,7 @@ def test_a_later_deploy_repairs_a_call_whose_function_was_gone():
 
 def test_a_deploy_writes_no_job_and_the_leader_moves_them_in_slices():
     cluster = Cluster()
+    cluster.limit(front_jobs_max=1_000)  # deferred calls move when they are released
     deploy(cluster, "a")
     cluster.replies(*(submission(cluster, f"j{number}") for number in range(REBIND_JOBS_MAX + 1)))
     before = dict(cluster.state.jobs)

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import POLICY, Cluster
+from tests.unit.sched.test_calls import deploy, rebind, submission
 from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.explain import explain
@@ -27,7 +28,8 @@ from tiflow.sched.state.commands import (
     SubmitJob,
 )
 from tiflow.sched.state.model import Job, JobState
-from tiflow.spec.limits import LimitSpec, LimitUse
+from tiflow.spec.calls import version_of
+from tiflow.spec.limits import LimitSpec, LimitUse, limit_id
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 CALL = GroupSpec("g", Command(("true",)), retry=POLICY)
@@ -131,6 +133,26 @@ def test_deferred_calls_run_by_priority_and_age_also_after_a_restart(cluster):
     assert (ran[0], sorted(ran[1:3])) == ("urgent", ["j0", "j1"])
     assert sorted(ran[-2:]) == ["j6", "j7"]
     assert len(ran) == 9
+
+
+def test_delayed_calls_by_name_share_a_template_keep_their_limit_and_follow_a_deploy(cluster):
+    limits = (LimitUse(LimitSpec("each", 1, key="customer"), ("",)),)
+    deploy(cluster, "a", limits=limits)
+    for customer in ("ada", "bob"):
+        command = submission(cluster, customer, delay=1)
+        spec = replace(command.spec, call=replace(command.spec.call, keys=((customer,),)))
+        job = cluster.apply(replace(command, spec=spec))
+        assert cluster.state.jobs[customer] == job
+    assert len(cluster.state.deferred.templates) == 1
+    assert cluster.state.limit_index.usage_of(limit_id("default", "each")).waiting == 2
+
+    newer = deploy(cluster, "b", limits=limits)
+    cluster.now_ms += 1_000
+    release(cluster)
+    rebind(cluster)
+
+    spec = cluster.state.jobs["bob"].spec
+    assert (version_of(spec), spec.groups[0].limits[0].keys) == (newer, ("bob",))
 
 
 def test_calls_behind_one_key_do_not_hold_up_another_key(cluster):

@@ -202,6 +202,8 @@ def release_jobs(draft: Draft, command: ReleaseJobs) -> None:
         if job.start_at_ms:  # log time may have fallen behind the wall clock during a long delay
             job = with_deadlines(job, max(1, state.now_ms - (state.wall_ms - job.start_at_ms)))
         draft.jobs[job.id] = job
+        for group in state.groups_of(job):
+            draft.groups[uid, group.name] = group  # `use_limits` then defines the limits that only this job has
         expire_job(draft, ExpireJob(uid))  # when many jobs expire together, the leader is behind with them
 
 

@@ -181,6 +181,7 @@ class State(Tables):
         usage.jobs += sign
         usage.follow_ups += sign * template.is_follow_up
         self._count_app_job(template.app_version, sign)
+        self.limit_index.count_deferred(template.limits, row.tasks, sign)
         usage.waiting += sign * row.tasks
         usage.deferred += sign * row.tasks
         self._charge(template.project, sign * size_bytes)

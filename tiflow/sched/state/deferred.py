@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from tiflow.sched.state.model import Group, Job, JobEvents, new_groups
 from tiflow.sched.state.sorted_rows import SortedRows
 from tiflow.spec.apps import deployed_work
+from tiflow.spec.limits import limit_id
 from tiflow.spec.model import Command, JobSpec, Millis, Python
 from tiflow.spec.names import key_of
 
@@ -49,6 +50,9 @@ class Row(Struct, frozen=True, gc=False, array_like=True):
     unique: str
     labels: dict[str, str]
     items: tuple[bytes, ...]  #: of the first group
+    limit_keys: tuple[tuple[str, ...], ...]  #: of the first group
+    argument_keys: tuple[tuple[str, ...], ...]  #: `Call.keys`
+    lane: int
     tasks: int  #: number of waiting tasks
     events: JobEvents
     groups: tuple[Group, ...]  #: (): as in a new job
@@ -59,7 +63,7 @@ class Template(Struct, gc=False):
 
     data: bytes  #: the encoded job, without the fields of `Row`
     project: str
-    lane: int
+    limits: tuple[str, ...]  #: ids of the named limits that the jobs use
     is_paused: bool
     is_follow_up: bool
     app_version: tuple[str, str] | None  #: see `app_version_of`
@@ -229,7 +233,7 @@ class DeferredJobs:
         del self.uids[row.id]
         self.written.remove(row.mod_revision, uid)
         if not template.is_paused:
-            self._change_order(self.order.remove, template.lane, row)
+            self._change_order(self.order.remove, row)
         return row, template, size_bytes
 
     def load_template(self, data: bytes) -> None:
@@ -254,11 +258,12 @@ class DeferredJobs:
         self.uids[row.id] = row.uid
         self.written.add(row.mod_revision, row.uid)
         if not template.is_paused:
-            self._change_order(self.order.add, template.lane, row)
+            self._change_order(self.order.add, row)
         return template
 
-    def _change_order(self, change: Callable[..., None], lane: int, row: Row) -> None:
+    def _change_order(self, change: Callable[..., None], row: Row) -> None:
         """Add a job to its lane or remove it, and update the time of the lane."""
+        lane = row.lane
         before = self.order.first_of(lane)
         change(lane, row.start_at_ms, row.uid)
         if before is not None and before < (lane, row.start_at_ms, row.uid):
@@ -298,21 +303,34 @@ def _digest(template: bytes) -> bytes:
 
 
 def _template(data: bytes, job: Job) -> Template:
+    project = job.spec.project
+    names = {use.limit.name for group in job.spec.groups for use in group.limits if use.limit.name}
+    limits = tuple(limit_id(project, name) for name in sorted(names))
     is_follow_up = job.spec.groups[0].cause is not None
-    return Template(data, job.spec.project, lane_of(job), job.paused, is_follow_up, app_version_of(job))
+    return Template(data, project, limits, job.paused, is_follow_up, app_version_of(job))
 
 
-def _with_items(spec: JobSpec, items: tuple[bytes, ...], **fields: Any) -> JobSpec:
-    first = replace(spec.groups[0], items=items)
-    return replace(spec, groups=(first, *spec.groups[1:]), **fields)
+def _with_arguments(
+    spec: JobSpec,
+    items: tuple[bytes, ...],
+    limit_keys: tuple[tuple[str, ...], ...],
+    argument_keys: tuple[tuple[str, ...], ...],
+) -> JobSpec:
+    """Return a spec with other values in the fields that depend on the arguments of its calls."""
+    first, *others = spec.groups
+    limits = tuple(replace(use, keys=keys) for use, keys in zip(first.limits, limit_keys, strict=True))
+    spec = replace(spec, groups=(replace(first, items=items, limits=limits), *others))
+    if spec.call is None:
+        return spec
+    return replace(spec, call=replace(spec.call, keys=argument_keys))
 
 
 def _without_row(job: Job) -> Job:
-    """Return the template of a job. It keeps whether the job is delayed, because the lane depends on that."""
-    spec = _with_items(job.spec, (), id="", delay_ms=0, start_at_ms=0, unique="", labels={})
+    """Return the template of a job."""
+    spec = _with_arguments(job.spec, (), ((),) * len(job.spec.groups[0].limits), ())
+    spec = replace(spec, id="", delay_ms=0, start_at_ms=0, unique="", labels={})
     job = replace(job, id="", uid=0, spec=spec, mod_revision=0, token="", key="", spec_bytes=0)
-    start_at_ms = min(job.start_at_ms, 1)
-    return replace(job, submitted_at_ms=0, start_at_ms=start_at_ms, deadline_at_ms=0, queue_deadline_at_ms=0)
+    return replace(job, submitted_at_ms=0, start_at_ms=0, deadline_at_ms=0, queue_deadline_at_ms=0)
 
 
 def _row_of(records: Deferred, template: bytes) -> Row:
@@ -335,6 +353,9 @@ def _row_of(records: Deferred, template: bytes) -> Row:
         unique=spec.unique,
         labels=spec.labels,
         items=spec.groups[0].items,
+        limit_keys=tuple(use.keys for use in spec.groups[0].limits),
+        argument_keys=spec.call.keys if spec.call else (),
+        lane=lane_of(job),
         tasks=sum(group.queued for group in groups),
         events=records.events,
         groups=() if groups == tuple(new_groups(job)) else groups,
@@ -342,9 +363,8 @@ def _row_of(records: Deferred, template: bytes) -> Row:
 
 
 def _joined(template: Job, row: Row) -> Deferred:
-    spec = _with_items(
-        template.spec,
-        row.items,
+    spec = replace(
+        _with_arguments(template.spec, row.items, row.limit_keys, row.argument_keys),
         id=row.id,
         delay_ms=row.spec_delay_ms,
         start_at_ms=row.spec_start_at_ms,

@@ -139,6 +139,14 @@ class LimitIndex:
             self.queued[key] = self.changes_total
             self.note_waiting(key, 0, group.count)
 
+    def count_deferred(self, ids: tuple[str, ...], tasks: int, sign: int) -> None:
+        """Count a deferred job as a user of its limits, so that they are not forgotten before it runs."""
+        for id in ids:
+            usage = self._account(id)
+            usage.groups += sign
+            usage.waiting += sign * tasks
+            self._drop_if_empty(id)
+
     def write_holder(self, uid: int, buckets: tuple[Bucket, ...]) -> None:
         """Set what a workflow holds."""
         self._count(self.holders.pop(uid, ()), -1, 0)

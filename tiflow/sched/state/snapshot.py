@@ -5,6 +5,7 @@ is ["state", [Head]]. Equal states have equal encodings. Rows are records, which
 empty tables are omitted: so an older release can read a snapshot that does not use new features.
 """
 
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import starmap
@@ -40,6 +41,7 @@ from tiflow.spec.steps import Step
 FRAME_ROWS_MAX = 256
 FRAME_BYTES_MAX = 1 << 20  #: specs and results per frame; a larger row gets its own frame
 
+COMPRESSED_BYTES_MAX = 64 << 10  #: of the deferred jobs in a frame, which take about 1 ms to compress
 _Row: TypeAlias = Any  #: a record, or a tuple of its key and the record
 
 
@@ -61,7 +63,7 @@ def encode_state(state: Tables) -> Iterator[bytes]:
         _Table("jobs", _values(state.jobs), _spec_size),
         _Table("groups", _values(state.groups), _spec_size),
         _Table("deferred_templates", (one.data for one in _values(state.deferred.templates)), len),
-        _Table("deferred", _values(state.deferred.rows), len),
+        _Table("deferred", _compressed(_values(state.deferred.rows)), lambda _: FRAME_BYTES_MAX),
         _Table("placements", map(_pack_placement, _values(state.placements))),
         _Table("ended", starmap(_pack_ended, _items(state.ended))),
         *(_Table("retries", _with_key(key, _values(rows))) for key, rows in state.retries.items()),
@@ -161,6 +163,12 @@ def _pack_ended(key: tuple[int, str, int], value: Ended) -> _Row:
     return (*key, _bit_sets(value, Ended.__struct_fields__))
 
 
+def _compressed(rows: Iterable[bytes]) -> Iterator[bytes]:
+    """A master holds the whole snapshot while it loads it, and the rows of similar calls differ in few bytes."""
+    for part in in_parts(rows, len, COMPRESSED_BYTES_MAX, FRAME_ROWS_MAX):
+        yield zlib.compress(_encode(part), level=1)
+
+
 def _result_rows(blocks: Iterable[tuple[BlockKey, Rows]]) -> Iterator[_Row]:
     return ((uid, *row) for (uid, block), rows in blocks for row in numbered(block, rows))
 
@@ -225,8 +233,13 @@ def _load_templates(state: State, rows: list[Any]) -> None:
 
 
 def _load_deferred(state: State, rows: list[Any]) -> None:
-    for data in rows:
-        state.deferred.load_row(data)
+    for part in rows:
+        try:
+            data = zlib.decompress(part)
+        except zlib.error as error:
+            raise ValueError(f"deferred jobs cannot be decompressed: {error}") from error
+        for row in msgpack.decode(data, type=list[bytes]):
+            state.deferred.load_row(row)
 
 
 def _load_groups(state: State, rows: list[Any]) -> None:
