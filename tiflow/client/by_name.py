@@ -109,7 +109,13 @@ class NamedFunction:
             InvalidArgument: An argument does not fit its type hint.
         """
         kwargs = dict(kwargs or {})
-        text = json_text([list(args), kwargs]).encode()
+        return self._start_text(json_text([list(args), kwargs]).encode(), args, kwargs)
+
+    def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
+        """Like `start_json`, with the words of a command line; see `json_arguments.Word`."""
+        return self._start_text(json_text([list(args), dict(kwargs), "words"]).encode(), args, kwargs)
+
+    def _start_text(self, text: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Job[Any]:
         with self._upload() as upload:
             if len(text) <= INLINE_BYTES_MAX:
                 return self._send(api.JsonArguments(text), upload)

@@ -534,10 +534,12 @@ class Deleted(_message.Message):
     def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[str]] = ..., secrets: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Ended(_message.Message):
-    __slots__ = ("job_uids",)
+    __slots__ = ("job_uids", "programs")
     JOB_UIDS_FIELD_NUMBER: _ClassVar[int]
+    PROGRAMS_FIELD_NUMBER: _ClassVar[int]
     job_uids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, job_uids: _Optional[_Iterable[int]] = ...) -> None: ...
+    programs: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, job_uids: _Optional[_Iterable[int]] = ..., programs: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Expired(_message.Message):
     __slots__ = ()

@@ -10,6 +10,8 @@ Users describe a job with options, in Python or in a job file. These are checked
     items, packs, blobs        how items, files and large values are encoded
     names, keys                job ids, idempotency keys and fencing tokens
     apps                       the versions and functions of apps
+    calls, call_options        calls by name: how a job takes on a version of its app, and the caller's options
+    signatures, json_arguments the parameters of deployed functions, and the conversion of JSON by their hints
     steps                      the steps and signals of workflows
     follow_ups, notifications  what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, secrets

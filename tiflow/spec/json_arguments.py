@@ -65,8 +65,15 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
+class Word(str):
+    """An argument from the command line, where strings need no quotes. It is JSON if the type hint accepts that, and
+    otherwise the text as it was typed. So ``1.10`` is a number for a float, and keeps its zero for a string."""
+
+    __slots__ = ()
+
+
 def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
-    """Parse ``[args, kwargs]``. Raises InvalidArgument."""
+    """Parse ``[args, kwargs]``, or ``[args, kwargs, "words"]`` for the command line. Raises InvalidArgument."""
     try:
         both = parse_json(text)
     except InvalidArgument as error:
@@ -74,6 +81,8 @@ def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
     match both:
         case [list() as args, dict() as kwargs]:
             return args, kwargs
+        case [list() as args, dict() as kwargs, "words"]:
+            return list(map(Word, args)), {key: Word(word) for key, word in kwargs.items()}
     raise InvalidArgument("args must be an array, and kwargs must be an object")
 
 
@@ -97,7 +106,11 @@ def convert_arguments(
         elif parameter.kind == VAR_POSITIONAL:
             path = f"args[{key}]"
         try:
-            converted.append(_Converter(parameter, constructors).convert(value, parameter.hint, path))
+            converter = _Converter(parameter, constructors)
+            if isinstance(value, Word):
+                converted.append(converter.convert_word(str(value), parameter.hint, path))
+            else:
+                converted.append(converter.convert(value, parameter.hint, path))
         except RecursionError:
             raise InvalidArgument(f"{path}: is nested too deeply") from None
     return converted[: len(args)], dict(zip(kwargs, converted[len(args) :], strict=True))
@@ -110,7 +123,7 @@ class _Converter:
         self._records = parameter.records
         self._constructors = constructors
         #: What each part of the argument has become as a union. Nested unions would otherwise take exponential time.
-        self._unions: dict[tuple[int, int, str], Any] = {}
+        self._unions: dict[tuple[int, int, str], tuple[Any, Any]] = {}
 
     def convert(self, value: Any, hint: Hint, path: str) -> Any:
         if hint.kind == "any":
@@ -132,6 +145,23 @@ class _Converter:
         raise InvalidArgument(
             f"{path}: its type {hint.name} cannot be created from JSON; change the type hint, or call it from Python"
         )
+
+    def convert_word(self, word: str, hint: Hint, path: str) -> Any:
+        """See `Word`."""
+        looks_like_json = word.startswith(("{", "[", '"'))
+        try:
+            value = parse_json(word)
+        except InvalidArgument as error:
+            if looks_like_json and not any(part.kind == "str" for part in (hint, *hint.parts)):
+                raise InvalidArgument(f"{path} = {word[:80]}: {error}; quote it for the shell") from None
+            return self.convert(word, hint, path)
+        try:
+            return self.convert(value, hint, path)
+        except InvalidArgument as error:
+            try:
+                return self.convert(word, hint, path)
+            except InvalidArgument:
+                raise error from None
 
     def _array(self, value: Any, hint: Hint, path: str) -> Any:
         if not isinstance(value, list):
@@ -175,8 +205,8 @@ class _Converter:
     def _union(self, value: Any, hint: Hint, path: str) -> Any:
         key = id(value), id(hint), path
         if key not in self._unions:
-            self._unions[key] = self._first_fit(value, hint, path)
-        outcome = self._unions[key]
+            self._unions[key] = value, self._first_fit(value, hint, path)  # the value keeps its id while it is here
+        outcome = self._unions[key][1]
         if isinstance(outcome, InvalidArgument):
             raise outcome
         return outcome

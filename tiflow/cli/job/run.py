@@ -16,12 +16,10 @@ from tiflow.cli.common.output import echo, json_line, note, plural, print_data, 
 from tiflow.cli.job.details import print_errors
 from tiflow.cli.job.records import StartedJob
 from tiflow.cli.job.results import explaining, open_results, output_option, show_results, write_results
-from tiflow.cli.job.signals import parse_value
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import verdict
 from tiflow.client.job import Job
 from tiflow.errors import InvalidArgument, OutcomeUnknown, Unavailable
-from tiflow.spec.json_arguments import parse_json
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import qualified
 from tiflow.views.attempts import JobDetails
@@ -65,8 +63,8 @@ def run(
 ) -> int:
     """Run a job file, a deployed function or a command, wait for the job, and print its results.
 
-    An ARGUMENT of a function is VALUE or KEY=VALUE. A VALUE is JSON, or else a string, and is converted
-    by the function's type hints. Put -- before a negative
+    An ARGUMENT of a function is VALUE or KEY=VALUE. The function's type hints convert it: a VALUE is
+    JSON if that fits, or else a string. Put -- before a negative
     number. A COMMAND runs without a shell, and its output is printed while it runs.
 
     --from ID runs all tasks of an earlier job again. A long-running job continues from the checkpoints of job ID
@@ -184,11 +182,11 @@ def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence
     for word in words:
         key, equals, text = word.partition("=")
         if not (equals and key.isidentifier()):
-            args.append(parse_value(word, parse_json))
+            args.append(word)
         elif key in kwargs:
             raise InvalidArgument(f"{key}: must be given only once")
         else:
-            kwargs[key] = parse_value(text, parse_json)
+            kwargs[key] = text
     options = {key.replace("-", "_"): value for key, value in job_file.with_sets({}, sets).items()}
     if job_id:
         options["id"] = job_id
@@ -197,7 +195,7 @@ def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence
     except TypeError as error:
         raise InvalidArgument(f"--set: {error}") from None
     try:
-        started = function.start_json(args, kwargs)
+        started = function._start_words(args, kwargs)
     except (Unavailable, OutcomeUnknown) as error:
         if error.job_id:
             echo(f"to repeat the command without starting a second job, add --id {error.job_id}", err=True)

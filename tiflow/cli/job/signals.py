@@ -1,7 +1,6 @@
 """`tiflow job signal`."""
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 import click
@@ -54,11 +53,11 @@ def signal(job_id: str, name: str, text: str | None) -> int:
     return 0
 
 
-def parse_value(text: str, decode: Callable[[str], Any] = json.decode) -> Any:
+def parse_value(text: str) -> Any:
     """Return a value from the command line: JSON, or else the string itself."""
     try:
-        return decode(text)
-    except (DecodeError, InvalidArgument, RecursionError) as error:
+        return json.decode(text)
+    except (DecodeError, RecursionError) as error:
         if text.startswith(("{", "[", '"')):  # most likely a mistake, such as quotes that the shell has removed
             raise InvalidArgument(
                 f"{text:.80}: is not valid JSON ({error}); quote it for the shell, as in '{{\"a\": 1}}'"

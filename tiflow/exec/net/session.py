@@ -531,6 +531,7 @@ class Session:
                     self._job_data.remove(list(message.deleted.job_uids), list(message.deleted.groups))
             case "ended":
                 self._runner.workers.end_jobs(list(message.ended.job_uids))
+                self._runner.workers.supersede(set(message.ended.programs))
             case "expired":
                 self._runner.perform(self._agent.expire())
                 raise _Disconnect("the leader ended this incarnation")

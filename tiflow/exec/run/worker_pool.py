@@ -27,6 +27,7 @@ from tiflow.exec.run.worker_process import WorkerProcess
 from tiflow.spec.model import Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
+SUPERSEDED_S = 5.0  #: `keep_warm` of the old versions of apps, which only their unfinished workflows still use
 IDLE_PER_SLOT = 2  #: idle processes per slot, so that several programs can alternate in a slot
 IDLE_EXTRA = 16  #: further idle processes, because a workflow that waits briefly has a process but no slot
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
@@ -117,6 +118,8 @@ class WorkerPool:
         if process.must_recycle or (process.bound_job and process.has_job_ended):
             self._end(process)
             return
+        if process.is_superseded:
+            process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
         self._idle.append(process)
         if len(self._idle) > IDLE_PER_SLOT * self._slots + IDLE_EXTRA:
             self._end(self._idle.pop(0))
@@ -127,6 +130,16 @@ class WorkerPool:
         for process in self.busy.values():
             if process.job_uid in uids:
                 process.has_job_ended = True
+
+    def supersede(self, versions: Set[str]) -> None:
+        """Let the worker processes of these versions of apps exit soon after their last call."""
+        if not versions:
+            return
+        for process in self.processes.values():
+            work = process.assignment and process.assignment.spec.work
+            if isinstance(work, Python) and work.program.id in versions:
+                process.is_superseded = True
+                process.idle_until_s = min(process.idle_until_s, now() + SUPERSEDED_S)
 
     def end_with_secrets(self, names: Set[str]) -> None:
         """End the worker processes that have one of these secrets. Busy processes complete their batch first."""

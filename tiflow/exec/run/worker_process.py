@@ -61,6 +61,7 @@ class WorkerProcess:
         self.bound_job = 0  #: uid of the only job that it may serve; 0: all jobs of its program
         self.has_job_ended = False  #: whether the job of its current batch has ended
         self.has_old_secret = False  #: whether one of its secrets was deleted or changed
+        self.is_superseded = False  #: whether its app has another version now
         self.idle_until_s = 0.0  #: when it exits if it is still idle
         self.job_uid = 0  #: of its last batch
         self.job_id = ""

@@ -87,7 +87,7 @@ def _find(state: Tables, request: api.StartCall) -> AppFunction:
         if not request.target:
             raise NotFound(str(error)) from None
         module = request.target.partition(":")[0]
-        raise NotFound(f"{error} If it is new, list {module} in `modules` and run `tiflow deploy`") from None
+        raise NotFound(f"{error} (if it is new, list {module} in `modules` and run `tiflow deploy`)") from None
     # An old caller may know the function under the module of an earlier version.
     known = (release.version.functions.get(bare_name) for release in app.releases)
     if request.target and not any(one is not None and one.target == request.target for one in known):

@@ -21,12 +21,14 @@ from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session, revoked_tasks
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.access import missing_secret, secret_sources
+from tiflow.sched.apply.calls import current_version
 from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.duties import recalled
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Deleted, Group, Job, Placement, group_spec
 from tiflow.security.principal import STRANGER, Caller
+from tiflow.spec.calls import app_key, version_of
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP, Attachment, GroupSpec, Python
 
@@ -59,6 +61,8 @@ class Dispatcher:
         self._sent_access = self.access()
         self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
         self._executors_of: dict[int, set[str]] = {}  #: by uid of an unfinished job: executors that got its tasks
+        #: executors that got tasks of a version, by the key of the app and the version
+        self._executors_of_version: dict[tuple[str, str], set[str]] = {}
         self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
         self._revoked: set[int] = set()  #: uids of closed jobs whose tasks were revoked
         self._recalled: set[int] = set()  #: ids of placements that drained executors were told to stop
@@ -86,6 +90,10 @@ class Dispatcher:
                 if job.spec.call is not None and job.spec.call.problem and placement.spec is None:
                     self._term.spawn(self._faults.refuse_tasks(placement, job.spec.call.problem))
                     continue
+                if version := version_of(job.spec):
+                    self._executors_of_version.setdefault((app_key(job.spec), version), set()).add(
+                        session.executor_uid
+                    )
                 message = assignment(state, placement, self._secrets.reveal, session.caller)
                 if self._traces:
                     message.traceparents.update(self._traces.assign(placement))
@@ -121,6 +129,17 @@ class Dispatcher:
                     ended.setdefault(executor, []).append(uid)
             if ended:
                 self._term.spawn(self._send_ended(ended))
+
+    def send_superseded(self) -> None:
+        """Tell executors which of the versions that they have run were replaced. An executor that misses the message
+        keeps their worker processes for the time of `keep_warm`."""
+        for key, version in list(self._executors_of_version):
+            current = current_version(self._machine.state, key)
+            if current is not None and current.id == version:
+                continue
+            for executor in self._executors_of_version.pop((key, version)):
+                if session := self._sessions.get(executor):
+                    session.send(pb.LeaderMessage(ended=pb.Ended(programs=[version])), urgent=False)
 
     async def _send_ended(self, ended: dict[str, list[int]]) -> None:
         async for executor in in_slices(list(ended)):

@@ -108,6 +108,7 @@ class SchedulingLoop:
             await self._mark_state(loop.time())
             self._dispatcher.send_ended_jobs()
             self._dispatcher.send_access()
+            self._dispatcher.send_superseded()
             self._placer.times.prune(state)
             self._releaser.wake()
             has_rebound = await self._placer.rebind()

@@ -1,0 +1,108 @@
+"""JSON arguments are converted by type hints, and nothing is dropped or rounded."""
+
+import dataclasses
+import enum
+import json
+from datetime import date, timedelta
+from decimal import Decimal
+from typing import Literal, NamedTuple, TypedDict
+from uuid import UUID
+
+import pydantic
+import pytest
+
+from tiflow.errors import InvalidArgument
+from tiflow.python.signatures import from_json, parameters_of
+from tiflow.spec.json_arguments import convert_arguments, parse_arguments
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+@dataclasses.dataclass
+class Order:
+    price: Decimal
+    parts: "list[Order]" = dataclasses.field(default_factory=list)
+
+
+class Point(NamedTuple):
+    x: int
+
+
+class Row(TypedDict):
+    day: date
+
+
+class Address(pydantic.BaseModel):
+    since: date
+
+
+class Customer(pydantic.BaseModel):
+    address: Address
+
+
+def taking(hint):
+    def function(value):
+        pass
+
+    function.__annotations__["value"] = hint
+    return function
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "expected"),
+    [
+        (date | None, '"2026-03-01"', date(2026, 3, 1)),
+        (Decimal, "0.12345678901234567890120", Decimal("0.12345678901234567890120")),
+        (int, str(1 << 80), 1 << 80),
+        (timedelta, "90", timedelta(seconds=90)),
+        (set[UUID], f'["{UUID(int=1)}"]', {UUID(int=1)}),
+        (dict[int, tuple[Color, float]], '{"1": ["red", 2]}', {1: (Color.RED, 2.0)}),
+        (Point | Order, '{"price": 1.10, "parts": [{"price": "2"}]}', Order(Decimal("1.10"), [Order(Decimal(2))])),
+        (Row, '{"day": "2026-03-01"}', {"day": date(2026, 3, 1)}),
+        (Customer, '{"address": {"since": "2026-03-01"}}', Customer(address=Address(since=date(2026, 3, 1)))),
+        (object, '[1.5, {"a": null}]', [1.5, {"a": None}]),
+    ],
+)
+def test_values_get_their_types(hint, text, expected):
+    (value,), _ = from_json(taking(hint), f"[[{text}], {{}}]".encode())
+    assert repr(value) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "message"),
+    [
+        (Order, '{"price": 1, "parts": [{"prize": 1}]}', r"value.parts\[0\].prize: .* did you mean price"),
+        (Order, "{}", "value.price: is missing"),
+        (Order, '{"price": 1, "price": 2}', "key price twice"),
+        (int, "1.5", "must be an integer"),
+        (int, "true", "must be an integer"),
+        (float, "1e999", "must be a number"),
+        (Literal[1], "true", "must be one of 1"),
+        (dict[int, int], '{"1": 1, "1.0": 2}', "two keys"),
+        (complex, "1", "cannot be created from JSON"),
+        ("Missing", "1", "not defined at run time"),
+    ],
+)
+def test_the_leader_refuses_what_does_not_fit(hint, text, message):
+    with pytest.raises(InvalidArgument, match=message):
+        convert_arguments(parameters_of(taking(hint)), *parse_arguments(f"[[{text}], {{}}]".encode()))
+
+
+def test_a_pydantic_model_drops_no_field():
+    with pytest.raises(InvalidArgument, match=r"address\.zip"):
+        from_json(taking(Customer), b'[[{"address": {"since": "2026-03-01", "zip": 1}}], {}]')
+
+
+def test_a_string_from_the_command_line_stays_as_it_was_typed():
+    def refund(order: str, version: str | None, amount: float, day: date, tags):
+        pass
+
+    words = [["4512e10", "1.10", "1.10"], {"day": "2026-03-01", "tags": "[1]"}, "words"]
+    assert from_json(refund, json.dumps(words).encode()) == (
+        ["4512e10", "1.10", 1.1],
+        {"day": date(2026, 3, 1), "tags": [1]},
+    )
+    with pytest.raises(InvalidArgument, match="has no parameter dya"):
+        from_json(refund, b'[["x"], {"dya": "2026-03-01"}, "words"]')
