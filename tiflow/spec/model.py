@@ -384,8 +384,6 @@ class GroupSpec(Record, frozen=True):
     #: time for which an idle worker process waits for the next call of its program
     keep_warm_ms: Annotated[Millis, Between(0, DAY_MS)] = KEEP_WARM_MS
     isolated: bool = False  #: whether each call runs in a new process
-    #: tasks of the group that may run at the same time; 0 means unlimited
-    concurrency: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
     #: limits that each task acquires together before it starts. A workflow holds them from its start to its end
     limits: tuple[LimitUse, ...] = ()
 

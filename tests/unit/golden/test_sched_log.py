@@ -363,7 +363,7 @@ class Recorder:
                 keep_warm_ms=1,
                 isolated=True,
             ),
-            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d", concurrency=9),
+            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
         )
         return JobSpec(id, groups)
 
