@@ -11,6 +11,7 @@ from hypothesis.stateful import (
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tests.unit.sched.simple_limits import KEYED, SHARED
 from tests.unit.sched.simple_model import ReferenceModel
 from tests.unit.sched.support import START_MS, THREE_ATTEMPTS
 from tiflow.errors import Internal, Rejected
@@ -27,6 +28,7 @@ from tiflow.sched.state.commands import (
     encode_entry,
 )
 from tiflow.sched.state.model import JOB_TERMINAL, Executor, Job, JobState, Placement, job_state, progress
+from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import (
     After,
     Command,
@@ -90,11 +92,17 @@ capacities = st.sampled_from([{}, {"gpu": 2}, {"gpu": 3, "cpu": 1_500}, {"cpu": 
 zones = st.sampled_from([{}, {"zone": "a"}, {"zone": "b"}])
 
 
+def uses(count: int) -> st.SearchStrategy[tuple[LimitUse, ...]]:
+    """The limits of a group; most groups have none."""
+    shared, keyed = LimitUse(SHARED), LimitUse(KEYED, tuple("aabacbbcdaaa"[:count]))
+    return st.sampled_from([(), (), (), (), (shared,), (keyed,), (shared, keyed)])
+
+
 @st.composite
 def graphs(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
     """Groups g0, g1 …, in some jobs with dependencies, which may be listed before or after the group."""
     specs = draw(st.lists(groups, min_size=1, max_size=3))
-    graph = [replace(spec, name=f"g{i}") for i, spec in enumerate(specs)]
+    graph = [replace(spec, name=f"g{i}", limits=draw(uses(spec.count))) for i, spec in enumerate(specs)]
     if draw(st.booleans()):
         ons = st.sampled_from([None, "success", "success", "always", "failure"])
         for i, group in enumerate(graph):

@@ -55,7 +55,9 @@ from tiflow.sched.state.commands import (
     RetryTasks,
     SetFormat,
     SetHold,
+    SetLimit,
     SetProject,
+    SweepLimits,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -209,6 +211,10 @@ class Rules(Base):
         job = pick(data, self.jobs)
         repeated = self.apply(SubmitJob(job.spec, job.token, job.submitted_at_ms))
         assert repeated == (job if job.token else None)  # no client has submitted a follow-up
+
+    @rule(project=projects, name=st.sampled_from(["shared", "keyed"]), paused=st.sampled_from([False, False, True]))
+    def pause_and_sweep_limits(self, project: str, name: str, paused: bool) -> None:
+        self.propose(SetLimit(project, name, paused=paused), SweepLimits())
 
     @rule(id=st.sampled_from("abcd"))
     def submit_too_late(self, id: str) -> None:

@@ -8,6 +8,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tests.unit.sched.simple_jobs import PLACED, RUNNING, WAITING, ModelJob, ModelSchedule, Row, Task, selects
+from tests.unit.sched.simple_limits import ModelLimits, Need, needs_of
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.admission import BOUNDS
 from tiflow.sched.apply.machine import Reply
@@ -38,6 +39,7 @@ from tiflow.sched.state.commands import (
     ResumeJob,
     RetryTasks,
     SetHold,
+    SetLimit,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -92,15 +94,22 @@ class ReferenceModel:
         self.hold_ms = self.hold_revision = 0
         self.drained: dict[str, int] = {}  #: by name of the executor: deadline of the drain; 0: none
         self.wall_ms = 0
+        self.limits = ModelLimits()
         self.unstarted: ModelSchedule | None = None  #: the last command could not start its run
 
     def apply(self, now_ms: int, wall_ms: int, command: AnyCommand, reply: Reply) -> None:
         """Apply a command, and check the reply of the machine."""
         self.wall_ms = wall_ms
+        unstarted = [(task, task.placement, needs) for task, needs in self._holders() if task.state is PLACED]
         if isinstance(command, FireSchedule):
             self._fire(command, now_ms, wall_ms, reply)
         else:
             self._apply(now_ms, command, reply)
+        for task, placement, needs in unstarted:
+            if (task.state, task.placement) != (PLACED, placement):
+                self.limits.starts += [(need, now_ms) for need in needs]
+        if isinstance(command, DeleteProject) and command.name not in self.projects:
+            self.limits.delete_project(command.name)
         self._settle()
 
     def start_follow_ups(self, state: State, revision: int) -> None:
@@ -211,6 +220,8 @@ class ReferenceModel:
                 self.hold_ms, self.hold_revision = max(self.hold_ms, command.left_ms), reply.revision
             case SetHold() if command.counts_down == self.hold_revision:
                 self.hold_ms = min(self.hold_ms, command.left_ms)
+            case SetLimit():
+                self.limits.set(command)
             case SetProject():
                 self.projects[command.name] = command
                 assert reply.value.data_bytes_max == command.data_bytes_max
@@ -511,6 +522,7 @@ class ReferenceModel:
                 placement.lost_on,
             )
             assert now_ms >= task.due_ms[0], "placed before it is due"
+            assert self.limits_allow(placement.uid, placement.group, i, now_ms), "exceeds a limit"
             task.move(PLACED)
             task.placed = True
             task.placed_ms = self.wall_ms
@@ -518,6 +530,29 @@ class ReferenceModel:
             known = self.projects.get(job.job.spec.project, SetProject(job.job.spec.project))
             assert not 0 < known.slots_max < self.usage(known.name)[2], "exceeds the quota of the project"
         assert not self.overloads(executor, placement.uid, placement.group, 0)
+
+    def _needs(self, uid: int, group: str, index: int) -> list[Need]:
+        return needs_of(self.jobs[uid].job.spec.project, self._spec(uid, group).limits, index)
+
+    def _holders(self) -> list[tuple[Task, list[Need]]]:
+        """Return the placed tasks with what they hold."""
+        return [
+            (task, self._needs(uid, name, index))
+            for uid, job in self.jobs.items()
+            for name, tasks in job.tasks.items()
+            for index, task in enumerate(tasks)
+            if task.placement
+        ]
+
+    def limits_allow(self, uid: int, group: str, index: int, now_ms: int) -> bool:
+        needs = self._needs(uid, group, index)
+        holders = self._holders() if needs else []
+        held = [need for _, own in holders for need in own]
+        unstarted = [need for task, own in holders if task.state is PLACED for need in own]
+        return all(self.limits.allows(need, held, unstarted, now_ms) for need in needs)
+
+    def needs_free_slot(self, uid: int, group: str) -> bool:
+        return self.jobs[uid].framework or bool(self._spec(uid, group).limits)
 
     def overloads(self, executor: Executor, uid: int, group: str, more: int) -> str:
         """Return which limit an executor would exceed with `more` tasks of a group; empty: none."""
@@ -552,8 +587,8 @@ class ReferenceModel:
     def fits(self, executor: Executor, uid: int, group: str, target: int) -> bool:
         """Whether an executor can get one more task of a group, if at most `target` tasks can be placed on it."""
         labels, running = executor.labels, self._tasks_on(executor)
-        members = min(executor.slots, sum(self.jobs[other].framework for other, _ in running))
-        depth = 0 if self.jobs[uid].framework else BOUNDS.backlog_per_slot_max
+        members = min(executor.slots, sum(self.needs_free_slot(*task) for task in running))
+        depth = 0 if self.needs_free_slot(uid, group) else BOUNDS.backlog_per_slot_max
         room = executor.slots + (executor.slots - members) * depth  # members have no backlog
         wanted = all(selects(selector, labels.get(selector.key)) for selector in self._spec(uid, group).selectors)
         return (
@@ -597,7 +632,10 @@ class ReferenceModel:
     def must_be_placed(self, uid: int, group: str, now_ms: int) -> bool:
         """Whether a task of the group must be placed now if there is room for it."""
         job = self.jobs[uid]
-        due = any(task.state is WAITING and task.due_ms[1] <= now_ms for task in job.tasks[group])
+        due = any(
+            task.state is WAITING and task.due_ms[1] <= now_ms and self.limits_allow(uid, group, index, now_ms)
+            for index, task in enumerate(job.tasks[group])
+        )
         ready = not job.paused and not job.closed and group not in job.held
         return due and ready and self.has_slots(job.job.spec.project)
 

@@ -356,7 +356,7 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
         if not left or (passed and not buckets):
             return None
         for start, stop in runs(passed, cursor):  # they wait for other keys of a limit
-            _keep_waiting(draft, key, Retry(start, 1, draft.state.now_ms, stop=stop))
+            _keep_waiting(draft, key, Retry(start, attempt=1, due_at_ms=0, stop=stop))
         cursor = place.stop
     else:
         first = _take_retries(draft, key, place, in_any_order=bool(buckets))

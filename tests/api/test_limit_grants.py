@@ -1,0 +1,27 @@
+"""The leader of a real cluster enforces limits, as the tasks' own records show."""
+
+from itertools import pairwise
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tiflow.spec.limits import LimitSpec, LimitUse, Rate
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+pytestmark = pytest.mark.tier(2)
+
+
+def test_two_jobs_share_a_concurrency_and_a_rate(cluster: Cluster, tmp_path):
+    script = 'mkdir "$0/lock" && date +%s%N >> "$0/starts" && rmdir "$0/lock"'
+    use = LimitUse(LimitSpec("shared-by-two-jobs", 1, Rate(1, 200)))
+    group = GroupSpec("g", Command(("sh", "-c", script, str(tmp_path))), 4, limits=(use,))
+    client = cluster.client()
+
+    jobs = [client.start(JobSpec("", (group,))) for _ in range(2)]
+
+    assert [job.wait(60).state for job in jobs] == ["succeeded", "succeeded"]
+    starts_ms = [int(line) / 1e6 for line in (tmp_path / "starts").read_text().split()]
+    gaps_ms = [later - earlier for earlier, later in pairwise(starts_ms)]
+    print(gaps_ms)
+    assert len(gaps_ms) == 7
+    assert sum(gaps_ms) > 7 * 100  # a command counts as started a moment before it reads the clock
