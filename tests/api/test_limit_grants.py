@@ -22,6 +22,5 @@ def test_two_jobs_share_a_concurrency_and_a_rate(cluster: Cluster, tmp_path):
     assert [job.wait(60).state for job in jobs] == ["succeeded", "succeeded"]
     starts_ms = [int(line) / 1e6 for line in (tmp_path / "starts").read_text().split()]
     gaps_ms = [later - earlier for earlier, later in pairwise(starts_ms)]
-    print(gaps_ms)
     assert len(gaps_ms) == 7
     assert sum(gaps_ms) > 7 * 100  # a command counts as started a moment before it reads the clock
