@@ -18,6 +18,7 @@ BENCHMARKS = {
     "pool": "pools compared with other executors of concurrent.futures",
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
     "durable": "workflows: latency, steps per second, CPU time and memory",
+    "async_calls": "10,000 async calls that share four worker processes",
     "peers": "tiflow compared with Gearman, Ray, Dask, Celery and Dramatiq",
     "replicate": "the job type replicate compared with mysqldump, and changes per second",
 }

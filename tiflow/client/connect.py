@@ -132,16 +132,19 @@ def current_client() -> Client:
                 "Only tiflow.connect() starts a local cluster"
             )
     for earlier in _automatic.copy():
-        if earlier != task or client is not None:
+        is_of_other_task = earlier != task and not running.is_shared  # calls that share a process remove their own
+        if is_of_other_task or (earlier == task and client is not None):
             _automatic.pop(earlier, None)
     client = _automatic.setdefault(task, Client())  # the first thread wins
+    if running.shared_call.get() is not None:
+        running.at_end_of_task().callback(_automatic.pop, task, None)
     _close_with_task(client)
     return client
 
 
 def _close_with_task(client: Client) -> None:
     """The calls of a client that a module or `setup` has connected last as long as the worker process."""
-    if running.group is not None and not running.is_importing:
+    if running.group is not None and not running.is_imported_code():
         client._is_of_tasks = True
         client._end_with_task()
 

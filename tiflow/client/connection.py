@@ -227,7 +227,7 @@ class Connection:
         """Let the current task end like a script: it waits for its calls, unless it has failed."""
         if self._is_of_tasks and not self._awaits_end_of_task:
             self._awaits_end_of_task = True
-            running.at_end_of_task.push(lambda _kind, error, _trace: self._close_after_task(error))
+            running.at_end_of_task().push(lambda _kind, error, _trace: self._close_after_task(error))
 
     def _close_after_task(self, error: BaseException | None) -> None:
         """Release what the task has used. A cache may keep the client for later tasks, which connect it again."""

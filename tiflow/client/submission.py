@@ -202,7 +202,7 @@ def check_imported() -> None:
     A module that submits jobs when it is imported would otherwise submit them again in each of these processes.
     """
     child = getattr(multiprocessing.process.current_process(), "_inheriting", False)
-    if child or running.is_importing:
+    if child or running.is_imported_code():
         by = "a process that multiprocessing has started" if child else "a worker"
         raise RuntimeError(
             f"{by} imports this module, which submits jobs when it is imported, so it would submit them again and "

@@ -4,13 +4,14 @@
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from enum import Enum
 from pickle import PicklingError
 from types import FunctionType, MemberDescriptorType
 from typing import Any, TypeAlias
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from tiflow.python.reducers import MAIN_NAMES
 
@@ -24,11 +25,17 @@ _OF_EACH_MEMBER = frozenset({"_value_", "_name_", "__objclass__", "_sort_order_"
 
 _by_id: WeakValueDictionary[str, type] = WeakValueDictionary()
 _rebuilt: WeakSet[type] = WeakSet()
+#: In a call that shares its process: its own copies of the classes, by id. They are hidden from cloudpickle, which
+#: would return the copy of another call.
+own_classes: ContextVar[dict[str, type] | None] = ContextVar("own_classes", default=None)
+_own_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()  #: the ids of those copies
 
 
-def prepare(cls: type, args: tuple[Any, ...], state: State) -> None:
-    """Add what cloudpickle leaves out of the pickle of a class."""
-    _by_id[args[_ID]] = cls
+def prepare(cls: type, args: tuple[Any, ...], state: State) -> tuple[Any, ...]:
+    """Add what cloudpickle leaves out of the pickle of a class, and return the new `args`."""
+    if cls in _own_ids:
+        args = _with_id(args, _own_ids[cls])
+    _known()[args[_ID]] = cls
     attributes, more = state
     attributes["__qualname__"] = cls.__qualname__
     for name in _CACHES:
@@ -43,6 +50,16 @@ def prepare(cls: type, args: tuple[Any, ...], state: State) -> None:
                 more[name] = own
     elif "__slots__" in vars(cls) and not issubclass(cls, tuple):
         args[_BODY]["__slots__"] = vars(cls)["__slots__"]  # needed when the class is created
+    return args
+
+
+def _known() -> MutableMapping[str, type]:
+    own = own_classes.get()
+    return _by_id if own is None else own
+
+
+def _with_id(args: tuple[Any, ...], id: str | None) -> tuple[Any, ...]:
+    return (*args[:_ID], id, *args[_ID + 1 :])
 
 
 def _check_member(member: Any) -> None:
@@ -59,7 +76,7 @@ def is_maker(make: Callable[..., Any]) -> bool:
 def find(args: tuple[Any, ...]) -> type | None:
     """Return the class if this process has pickled or rebuilt it. cloudpickle would first create a second one, which
     would stay in `__subclasses__` and in registries."""
-    return _by_id.get(args[_ID])
+    return _known().get(args[_ID])
 
 
 def without_ids(pickled: bytes) -> bytes:
@@ -69,17 +86,23 @@ def without_ids(pickled: bytes) -> bytes:
 
 
 def rebuild(make: Callable[..., type], args: tuple[Any, ...]) -> type:
-    with _without_hooks():
+    own = own_classes.get()
+    if own is not None:
+        with _without_hooks(own.values()):
+            cls = own[args[_ID]] = make(*_with_id(args, None))
+        _own_ids[cls] = args[_ID]
+        return cls
+    with _without_hooks(_rebuilt):
         cls = _by_id[args[_ID]] = make(*args)
     _rebuilt.add(cls)
     return cls
 
 
 @contextmanager
-def _without_hooks() -> Iterator[None]:
+def _without_hooks(rebuilt: Iterable[type]) -> Iterator[None]:
     """Hide the methods by which rebuilt classes take part in the creation of others. They have run in the client,
     on the whole class, and the pickles have their effects."""
-    hooks = [(cls, name, vars(cls)[name]) for cls in list(_rebuilt) for name in _hooks(cls) if name in vars(cls)]
+    hooks = [(cls, name, vars(cls)[name]) for cls in list(rebuilt) for name in _hooks(cls) if name in vars(cls)]
     for cls, name, _ in hooks:
         type.__delattr__(cls, name)  # its metaclass may forbid changes
     try:

@@ -10,12 +10,17 @@ from typing import Any
 CANCEL_S_MAX = 5.0  #: time that the tasks which a call has left get to handle their cancellation
 
 
-def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
-    """Run a coroutine and return its value. Then cancel the tasks that it has left, unless `keeps_tasks`."""
+def current() -> asyncio.AbstractEventLoop:
+    """Return the event loop, and make it the current one."""
     if _loop().is_closed():
         _loop.cache_clear()
-    loop = _loop()
-    asyncio.set_event_loop(loop)  # an earlier call may have used `asyncio.run`, which unsets it
+    asyncio.set_event_loop(_loop())  # an earlier call may have used `asyncio.run`, which unsets it
+    return _loop()
+
+
+def run(coroutine: Coroutine[Any, Any, Any], *, keeps_tasks: bool) -> Any:
+    """Run a coroutine and return its value. Then cancel the tasks that it has left, unless `keeps_tasks`."""
+    loop = current()
     older = asyncio.all_tasks(loop)
     main = loop.create_task(coroutine)
     try:

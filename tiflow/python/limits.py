@@ -100,8 +100,11 @@ def check_plain_call(function: Function) -> None:
     options, group = function.explicit_options, running.group
     if group is None or not ("limit" in options or "concurrency" in options):
         return
-    if any(isinstance(layer, Function) and layer.function is function.function for layer in layers(running.callee)):
-        running.callee = None
+    if (call := running.shared_call.get()) is not None:
+        group = call.group
+    called = layers(running.callee.get())
+    if any(isinstance(layer, Function) and layer.function is function.function for layer in called):
+        running.callee.set(None)
         return
     given = with_own_limit(
         {name: plain(options[name]) for name in ("limit", "concurrency") if name in options}, function

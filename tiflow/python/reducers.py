@@ -40,6 +40,8 @@ REFUSED: Mapping[str, str] = {
 }
 
 _hides_directory = ContextVar("hides_directory", default=False)
+#: in a call that shares its process: its own copies of the cached functions of the script, by name
+own_functions: ContextVar[dict[str, Callable[..., Any]] | None] = ContextVar("own_functions", default=None)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()
 _kept: deque[Any] = deque(maxlen=1_000)  #: keeps the newest objects alive between calls
@@ -74,11 +76,36 @@ def _cached(obj: Any) -> Any:
     """Reduce a function of `functools.cache`, so that each worker process keeps its own cache."""
     if obj.__module__ not in MAIN_NAMES:
         return obj.__reduce__()
-    return once(obj, _cache, obj.__wrapped__, obj.cache_parameters())
+    name = _names.setdefault(obj, uuid4().hex)
+    return _cache, (name, (own_functions.get() or {}).get(name, obj.__wrapped__), obj.cache_parameters())
 
 
-def _cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
-    return functools.lru_cache(**parameters)(function)
+def _cache(name: str, function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    own = own_functions.get()
+    if own is None:
+        return _once(name, functools.lru_cache(**parameters), (function,))
+    own[name] = function
+    call_own = functools.update_wrapper(functools.partial(_call_own, name, function), function)
+    cached = _once(name, functools.lru_cache(**parameters), (call_own,))
+    _names[cached] = name
+    return cached
+
+
+def _call_own(name: str, first: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Fill a cache that calls share, with the globals of the current call."""
+    value = (own_functions.get() or {}).get(name, first)(*args, **kwargs)
+    parts = [value]
+    if type(value) in (list, tuple, set, frozenset):
+        parts += value
+    elif type(value) is dict:
+        parts += [*value, *value.values()]
+    for kind in set(map(type, parts)):
+        if kind.__module__ in MAIN_NAMES:
+            raise TypeError(
+                f"{first.__name__} would cache a {kind.__name__} for other calls, but with calls_per_worker each "
+                "call has its own copy of the classes of a script; move this class into a module"
+            )
+    return value
 
 
 def _cached_property(obj: Any) -> Reduced:

@@ -5,6 +5,7 @@ workflow, which records steps. Everywhere else it belongs to the current client,
 """
 
 import functools
+import inspect
 import pkgutil
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -157,7 +158,7 @@ def call_by_name(name: str, given: Collection[str], /, *args: Any, **kwargs: Any
     """Import the function ``"module:name"``, and call it. See `check_named` for `given`."""
     function = pkgutil.resolve_name(name)
     check_named(name, function, given)
-    running.callee = function
+    running.callee.set(function)
     return function(*args, **kwargs)
 
 
@@ -169,6 +170,8 @@ def check_named(name: str, function: object, given: Collection[str]) -> None:
             f'function = "{name}": is a workflow, whose steps a task would not record; import it and use its start, '
             "or deploy it"
         )
+    if "calls_per_worker" in given:
+        check_async(name, function)
     own = options_of(function)
     lost = [f"{key}={own[key]!r:.80}" for key in own if key in CALL_KINDS and key not in (*given, "output")]
     if lost:
@@ -176,6 +179,17 @@ def check_named(name: str, function: object, given: Collection[str]) -> None:
             f'function = "{name}": its decorator has {", ".join(lost)}, which cannot be applied when it is called by '
             "name; give these options where you name the function, or import the task and call it"
         )
+
+
+def check_async(name: str, function: object, error: type[Exception] = CannotRun) -> None:
+    """Raise an error unless the calls of a function can share an event loop. A function that is only known by its
+    name is checked when it is imported."""
+    for layer in layers(function):
+        if layer is call_by_name or any(map(inspect.iscoroutinefunction, (layer, type(layer).__call__))):
+            return
+    raise error(
+        f"calls_per_worker: {name} is not an async def function, so its calls cannot share a process; remove it"
+    )
 
 
 def wraps_workflow(function: object) -> bool:
@@ -286,7 +300,7 @@ def replay_runner() -> Runner | None:
     """Return the replay if the caller is the function of a workflow. Raises RuntimeError in a thread that the
     function has started, whose calls would not be recorded."""
     runner = workflow_runner.get()
-    if runner is None and running.current is not None and not running.current.step:
+    if runner is None and (attempt := running.current()) is not None and not attempt.step:
         raise RuntimeError(ONLY_OWN_THREAD)
     return runner
 

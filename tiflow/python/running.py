@@ -1,9 +1,9 @@
 """Calls a user's function in a worker process."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
@@ -90,19 +90,63 @@ class CurrentAttempt(NamedTuple):
         """
         done, total = progress.check(done, total, message)
         if self.job_id:
-            progress.writer.write((self.fence, self.task_index), done, total, message, at_end_of_task)
+            progress.writer.write((self.fence, self.task_index), done, total, message, at_end_of_task())
 
 
-current: CurrentAttempt | None = None  #: while a workflow or a step runs; other tasks have environment variables
-callee: object = None  #: what `run` has called last, until that call has passed the check of its limits
+class SharedCall(Protocol):
+    """An async call that shares its process, and so has its own version of the globals of this module."""
+
+    group: GroupSpec
+    current: CurrentAttempt | None
+    at_end: ExitStack | None
+
+    def run_coroutine(self, function: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine in the event loop, from another thread, and return its value."""
+
+
+is_shared = False  #: whether this is a worker process whose async calls run side by side
+shared_call: ContextVar[SharedCall | None] = ContextVar("shared_call", default=None)
+_current: CurrentAttempt | None = None  #: see `current`
+_importer: SharedCall | None = None  #: the call for which modules are imported
+#: what `run` has called last, until that call has passed the check of its limits
+callee: ContextVar[object] = ContextVar("callee", default=None)
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: the group of the current task
 #: in a worker process with `packages`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too
-#: in a worker process: closes what the current task has opened, because the process outlives the task
-at_end_of_task = ExitStack()
+_at_end = ExitStack()  #: see `at_end_of_task`
 _context = Context()  #: see `keep_context`
+
+
+def current() -> CurrentAttempt | None:
+    """Return the attempt of the workflow or step that runs. Other tasks are described by `task_variables`."""
+    call = shared_call.get()
+    return _current if call is None else call.current
+
+
+def set_current(attempt: CurrentAttempt | None) -> None:
+    global _current
+    call = shared_call.get()
+    if call is None:
+        _current = attempt
+    else:
+        call.current = attempt
+
+
+def at_end_of_task() -> ExitStack:
+    """Return the stack that closes what the current task has opened, because a worker process outlives its task."""
+    call = shared_call.get()
+    if call is None:
+        return _at_end
+    if call.at_end is None:
+        call.at_end = ExitStack()
+    return call.at_end
+
+
+def is_imported_code() -> bool:
+    """Whether the caller is a module that a worker process is importing, and not a thread of another call."""
+    return is_importing and _importer is shared_call.get()
 
 
 def keep_context() -> None:
@@ -123,13 +167,14 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
     exits when it leaves the function.
     """
-    global callee
-    callee = function
+    callee.set(function)
     pid = os.getpid()
     try:
         value = function(*args, **kwargs)
         kind = type(value)
-        if kind is CoroutineType:
+        if kind is CoroutineType and (call := shared_call.get()) is not None and not is_imported_code():
+            value = call.run_coroutine(value)
+        elif kind is CoroutineType:
             from tiflow.python import event_loop  # imported late: few functions need asyncio
 
             value = event_loop.run(value, keeps_tasks=is_importing)
@@ -144,6 +189,18 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     raise TypeError(f"cannot pickle {kind.__name__!r} object: the function has `yield`; return a list of its values")
 
 
+async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Like `run`, for a call that shares the running event loop with other calls."""
+    callee.set(function)
+    pid = os.getpid()
+    value = function(*args, **kwargs)
+    if hasattr(value, "__await__"):
+        value = await value
+    if os.getpid() != pid:
+        exit_process()
+    return value
+
+
 class importing:
     """Set `is_importing` while a worker process imports a user's modules.
 
@@ -151,9 +208,9 @@ class importing:
     """
 
     def __enter__(self) -> None:
-        global is_importing
-        is_importing = True
+        global is_importing, _importer
+        is_importing, _importer = True, shared_call.get()
 
     def __exit__(self, *error: object) -> None:
-        global is_importing
-        is_importing = False
+        global is_importing, _importer
+        is_importing, _importer = False, None

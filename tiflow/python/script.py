@@ -5,6 +5,9 @@ its own. With this module, calls behave as in a ProcessPoolExecutor: a worker pr
 functions share their globals, and in which pickle finds the client's definitions by name. Results that the client
 unpickles refer to its own functions and classes, and not to copies.
 
+Async calls that share a process must not overwrite each other's values. So each of them has its own `__main__`, with
+its own functions and classes; see `separate_calls`.
+
 Stored jobs have pickles that name `_globals`, `_make` and `_set_state`, so their parameters must not change.
 """
 
@@ -13,8 +16,9 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
@@ -59,6 +63,21 @@ class Main(ModuleType):
         return "<module '__main__' with only the parts of the script that the function names; name this part in it>"
 
 
+class _MainOfCall(Main):
+    """Stands in for the `__main__` of the current call."""
+
+    def __getattribute__(self, name: str) -> Any:
+        return getattr(_own_main.get(), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(_own_main.get(), name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(_own_main.get(), name)
+
+
+_main_without_call = Main()
+_own_main = ContextVar("own_main", default=_main_without_call)
 _MODULE_ATTRIBUTES = frozenset(vars(Main()))
 
 _current_main = b""  #: the last argument of `enter`
@@ -66,7 +85,8 @@ _initial_globals: dict[str, Any] = {}  #: globals at the start of each call: tho
 _initial_threads: set[threading.Thread] = set()  #: threads that need only these globals
 _kept_globals: dict[str, Any] = {}  #: set by the initializer; the calls' own versions must not replace them
 _kept_attributes: dict[tuple[type, str], Any] = {}  #: the same for attributes of classes
-_loading_call = False  #: whether a call is being loaded, whose definitions replace older ones
+#: whether a call is being loaded, whose definitions replace older ones
+_loading_call = ContextVar("loading_call", default=False)
 _complete: WeakSet[Definition] = WeakSet()  #: definitions that only the pickle of a call may change
 
 
@@ -90,14 +110,14 @@ def reduce_definition(definition: Definition, name: str, reduced: reducers.Reduc
     make, args, state, _, _, set_state = reduced
     if isinstance(definition, type):
         _complete.add(definition)
-        classes.prepare(definition, args, state)
+        args = classes.prepare(definition, args, state)
     return _make, (name, make, args), (name, set_state, state), None, None, _set_state
 
 
 def _make(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     is_class = classes.is_maker(make)
     known = classes.find(args) if is_class else None
-    named = None if _loading_call else vars(sys.modules["__main__"]).get(name)
+    named = None if _loading_call.get() else vars(sys.modules["__main__"]).get(name)
     if isinstance(named, Definition) and (known is None or known is named):
         _complete.add(named)
         return named
@@ -108,7 +128,7 @@ def _make(name: str, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
 
 def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], None], Any]) -> None:
     name, set_state, content = state
-    if _loading_call or made not in _complete:
+    if _loading_call.get() or made not in _complete:
         if isinstance(made, type):
             classes.reset(made, content)
         set_state(made, content)
@@ -120,20 +140,19 @@ def _set_state(made: Definition, state: tuple[str, Callable[[Definition, Any], N
 
 def add_globals(data: Mapping[str, bytes]) -> None:
     """Add these pickled globals, for a function that looks them up by name."""
-    global _loading_call
     main = _globals()
     present = dict(main)
     for name in data.keys() & _initial_globals.keys() - _kept_globals.keys():
         if main.get(name) is _initial_globals[name]:  # the client may have changed it since the initializer has run
             del main[name]
     # these pickles have their own copies of the call's globals, which must not replace them
-    values, was_loading, _loading_call = {}, _loading_call, False
+    values, was_loading = {}, _loading_call.set(False)
     try:
         for name, pickled in data.items():
             with suppress(Exception):  # a module that the value needs may be missing
                 values[name] = pickle.loads(pickled)
     finally:
-        _loading_call = was_loading
+        _loading_call.reset(was_loading)
         main.update(present | values)
 
 
@@ -152,6 +171,7 @@ def enter(main: bytes) -> None:
         set_argv(origin.argv)
         replace_main()
         sys.modules["__main__"]._set_package(origin.package)
+        _main_without_call._set_package(origin.package)
         _current_main = main
 
 
@@ -160,6 +180,24 @@ def replace_main() -> None:
     if not isinstance(sys.modules["__main__"], Main):
         sys.modules.update(dict.fromkeys(reducers.MAIN_NAMES, Main()))
         _initial_threads.update(threading.enumerate())
+
+
+def separate_calls() -> None:
+    """Let `__main__` be the module of the current call, which `own_copy` creates."""
+    sys.modules.update(dict.fromkeys(reducers.MAIN_NAMES, _MainOfCall.__new__(_MainOfCall)))
+
+
+@contextmanager
+def own_copy() -> Iterator[None]:
+    """Within the block, and in copies of its context, the script is loaded into a new module."""
+    main = Main()
+    main._set_package(_main_without_call.__package__ or "")
+    tokens: list[Any] = [_own_main.set(main), classes.own_classes.set({}), reducers.own_functions.set({})]
+    try:
+        yield
+    finally:
+        for token in tokens:
+            token.var.reset(token)
 
 
 def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[type, str], Any]) -> None:
@@ -172,7 +210,7 @@ def keep(changed_globals: Mapping[str, Any], changed_attributes: Mapping[tuple[t
 
 def begin() -> None:
     """Reset `__main__` before a call, so that it does not see what earlier calls changed."""
-    if isinstance(sys.modules["__main__"], Main):
+    if type(sys.modules["__main__"]) is Main:
         main = vars(sys.modules["__main__"])
         names = main.keys() - _MODULE_ATTRIBUTES
         if names and not _earlier_call_goes_on():
@@ -200,7 +238,6 @@ class Loader:
 
     def load(self, pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
         """`buffers` and `skipped`: see `packing.Package`."""
-        global _loading_call
         if pickled[:1] == CONTINUED:
             self._file.__init__(pickled)  # type: ignore[misc]  # an unpickler cannot get another file
             self._file.seek(len(CONTINUED))
@@ -209,7 +246,7 @@ class Loader:
             self._buffers = []
             self._unpickler = pickle.Unpickler(self._file, buffers=self._buffers)
         self._buffers += buffers  # its iterator goes on with them
-        _loading_call = True
+        was_loading = _loading_call.set(True)
         try:
             for _ in range(skipped):
                 self._unpickler.load()
@@ -218,7 +255,7 @@ class Loader:
                 self._unpickler.load()
             return value
         finally:
-            _loading_call = False
+            _loading_call.reset(was_loading)
             if _kept_globals or _kept_attributes:
                 _restore_kept()
 

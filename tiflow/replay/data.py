@@ -14,6 +14,7 @@ from types import CellType, CodeType
 from typing import TYPE_CHECKING, Any, TypeVar
 from zlib import crc32
 
+from tiflow.base.task_variables import call_variables
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
 from tiflow.python import packing, running
 from tiflow.python.raised import Raised
@@ -68,7 +69,7 @@ class Store:
         until_s = time.monotonic() + STORE_S_MAX
         while True:
             try:
-                return Context().run(action)  # without the runner, which refuses the requests of clients
+                return _context_for_clients().run(action)
             except (ResourceExhausted, Unavailable, OutcomeUnknown) as error:
                 ask(self._process, StepRequest(no_room=str(error)[:ERROR_CHARS_MAX]))
                 until_s = time.monotonic() + STORE_S_MAX
@@ -84,6 +85,13 @@ class Store:
         upload.flush()
         self._uploads.append(upload)
         return blob
+
+
+def _context_for_clients() -> Context:
+    """Return a context without the runner, which refuses the requests of clients."""
+    context = Context()
+    context.run(call_variables.set, call_variables.get())
+    return context
 
 
 @cache

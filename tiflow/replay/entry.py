@@ -48,7 +48,7 @@ def _run_job(
     try:
         replay = Replay(process, attempt, store)
         job_id = os.environ.get("TIFLOW_JOB_ID", "")
-        running.current = CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence)
+        running.set_current(CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence))
         workflow_runner.set(replay)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
@@ -71,7 +71,8 @@ def _run_job(
         raise
     finally:
         workflow_runner.set(None)
-        running.current, process.unwinds = None, True
+        running.set_current(None)
+        process.unwinds = True
         if replay is not None and replay.ledger.callers.have_left_state():
             process.retire()
 

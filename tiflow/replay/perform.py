@@ -1,9 +1,9 @@
 """Runs a call as a step, in the process of its job or in a task of its own."""
 
-import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, running, workflows
 from tiflow.python.raised import CallFailed, Raised
@@ -39,12 +39,12 @@ def perform(
     by_number = {step.spec.number: step for step in inputs}
 
     key = derive_key(attempt.job_key, path)
-    outer = running.current
-    job_id, index = os.environ.get("TIFLOW_JOB_ID", ""), int(os.environ.get("TIFLOW_INDEX", "0"))
-    running.current = CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index)
+    outer, variables = running.current(), task_variables()
+    job_id, index = variables.get("TIFLOW_JOB_ID", ""), int(variables.get("TIFLOW_INDEX", "0"))
+    running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index))
     try:
         args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
-        with running.at_end_of_task:  # before the outcome is recorded
+        with running.at_end_of_task():  # before the outcome is recorded
             encoded = calls.encode(run(process, function, args, kwargs), is_readable=False)
     except TaskStopped:
         raise
@@ -54,7 +54,7 @@ def perform(
             raise CallFailed(raised, final=False) from None
         return store.failure(raised)
     finally:
-        running.current = outer
+        running.set_current(outer)
     return store.success(encoded)
 
 
@@ -77,7 +77,8 @@ def value_of(step: Step, store: data.Store) -> Any:
     assert step.outcome is not None
     if not step.outcome.data:
         # with its project, because the error may be read in another one
-        own_id = key_of(os.environ.get("TIFLOW_PROJECT", DEFAULT_PROJECT), os.environ.get("TIFLOW_JOB_ID", ""))
+        variables = task_variables()
+        own_id = key_of(variables.get("TIFLOW_PROJECT", DEFAULT_PROJECT), variables.get("TIFLOW_JOB_ID", ""))
         job_id = step.child_id or own_id
         raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
     return calls.decode(store.read(step.outcome.data))

@@ -2,21 +2,23 @@
 
 import os
 
+from tiflow.base.task_variables import task_variables
 from tiflow.rpc.api import Task
 
 
 def own_task() -> Task | None:
     """Return the current task; None outside of tasks. It changes, because a worker process runs many tasks."""
+    variables = task_variables()
     cluster_id = os.environ.get("TIFLOW_CLUSTER_ID")
     if not cluster_id:
         return None
     try:
         return Task(
             cluster_id=cluster_id,
-            job_uid=int(os.environ["TIFLOW_JOB_UID"]),
-            group=os.environ["TIFLOW_GROUP"],
-            index=int(os.environ["TIFLOW_INDEX"]),
-            attempt=int(os.environ["TIFLOW_ATTEMPT"]),
+            job_uid=int(variables["TIFLOW_JOB_UID"]),
+            group=variables["TIFLOW_GROUP"],
+            index=int(variables["TIFLOW_INDEX"]),
+            attempt=int(variables["TIFLOW_ATTEMPT"]),
         )
     except (KeyError, ValueError):  # the environment was changed
         return None

@@ -398,7 +398,7 @@ class Access(_message.Message):
     def __init__(self, revoked_revision: _Optional[int] = ..., authorities: _Optional[bytes] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project", "failures", "job_key", "losses")
+    __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project", "failures", "job_key", "losses", "worker")
     class TraceparentsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -429,6 +429,7 @@ class Assignment(_message.Message):
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     JOB_KEY_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
+    WORKER_FIELD_NUMBER: _ClassVar[int]
     placement: int
     job_id: str
     job_uid: int
@@ -445,7 +446,8 @@ class Assignment(_message.Message):
     failures: int
     job_key: str
     losses: int
-    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., traceparents: _Optional[_Mapping[int, str]] = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ...) -> None: ...
+    worker: str
+    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., traceparents: _Optional[_Mapping[int, str]] = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ..., failures: _Optional[int] = ..., job_key: _Optional[str] = ..., losses: _Optional[int] = ..., worker: _Optional[str] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")

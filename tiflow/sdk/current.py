@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from types import CoroutineType
 from typing import Any
 
+from tiflow.base.task_variables import task_variables
 from tiflow.python import running
 from tiflow.python.running import CurrentAttempt
 from tiflow.spec.keys import derive_key
@@ -20,15 +21,20 @@ def current() -> CurrentAttempt:
     A plain call of a task inside another task is a part of the outer attempt. Outside the cluster, each call of a
     task is a first attempt with a new key.
     """
-    if running.current is not None:
-        return running.current
-    env = os.environ
+    if (attempt := running.current()) is not None:
+        return attempt
+    env = task_variables()
     if "TIFLOW_JOB_KEY" in env:
         index = int(env["TIFLOW_INDEX"])
         task = env.get("TIFLOW_ITEM_KEY") or index
         key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
         return CurrentAttempt(
             env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index
+        )
+    if running.is_shared:
+        raise RuntimeError(
+            "this thread belongs to none of the calls that share its process (calls_per_worker); start it with "
+            "asyncio.to_thread, or pass it the value of tiflow.current()"
         )
     new = CurrentAttempt("", 1, os.urandom(16).hex())
     call = _local_call.get()
@@ -48,7 +54,7 @@ def call_locally(function: Callable[..., Any], args: tuple[Any, ...], kwargs: di
         value = function(*args, **kwargs)
     finally:
         _local_call.reset(reset)
-    if type(value) is CoroutineType and "TIFLOW_JOB_KEY" not in os.environ:
+    if type(value) is CoroutineType and "TIFLOW_JOB_KEY" not in task_variables():
         return _await_locally(value)
     return value
 

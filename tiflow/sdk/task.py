@@ -5,11 +5,13 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from tiflow.errors import InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
 from tiflow.python.runner import (
     Function,
     Runner,
+    check_async,
     check_iterables,
     name_of,
     replay_runner,
@@ -42,6 +44,8 @@ class Task(Function, Generic[P, R]):
         super().__init__(function, options)
         given = check_options({**self.explicit_options, **options}, TASK)
         KeyReader(self, given)  # these checks report mistakes at the line that has them
+        if "calls_per_worker" in self.explicit_options and not isinstance(self.function, str):
+            check_async(self.__name__, self.function, InvalidArgument)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function in this process, without its options. In a workflow, the call is a recorded step.

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from tiflow.base.task_variables import CALL_TOKEN, task_variables
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import check_trusted, config_dir
 
@@ -122,6 +123,8 @@ class ClientToken:
             return self._token
         if self._file:
             return read_token(self._file, f"context {self._context}: token-file")
+        if self._has_file and (token := task_variables().get(CALL_TOKEN)):
+            return token
         if self._has_file:
             return read_token(os.environ.get("TIFLOW_TOKEN_FILE", ""), "TIFLOW_TOKEN_FILE")
         # the saved token is an admin's, and must not replace one that a script has failed to get

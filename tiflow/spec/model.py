@@ -29,6 +29,9 @@ TRACEBACK_CHARS_MAX = 32 << 10
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
 NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; real exit codes are at most 255
 EXECUTOR_FAULT = 1_001  #: exit code of a task whose executor has failed otherwise, for example to store its result
+#: exit code of a released call whose shared process has died or hung without a known culprit; it runs again alone
+RUN_ALONE = 1_002
+CALLS_PER_WORKER_MAX = 4_000
 RESOURCES_MAX = 32  #: resources that a group needs or an executor has
 AMOUNT_MAX = 1 << 53  #: amount of a resource, and of reported usage
 LABEL_CHARS_MAX = 256  #: length of the value of a label
@@ -386,6 +389,8 @@ class GroupSpec(Record, frozen=True):
     isolated: bool = False  #: whether each call runs in a new process
     #: limits that each task acquires together before it starts. A workflow holds them from its start to its end
     limits: tuple[LimitUse, ...] = ()
+    #: async calls that may share one worker process, its slot and its `resources`
+    calls_per_worker: Annotated[int, Between(1, CALLS_PER_WORKER_MAX)] = 1
 
     @property
     def threads(self) -> int:

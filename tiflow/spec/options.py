@@ -23,6 +23,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.limit_option import Limit, as_table, parse_limits, with_limits
 from tiflow.spec.model import (
     ATTEMPTS_MAX,
+    CALLS_PER_WORKER_MAX,
     DAY_MS,
     DELAY_MS_MAX,
     GRACE_MS_MAX,
@@ -96,6 +97,9 @@ class Options(TypedDict, total=False):
     limit: Limit | str | Sequence[Limit | str] | None
     #: maximum number of calls of the function that run at the same time in the project; of a command, in its job
     concurrency: int | None
+    #: how many calls of an ``async def`` function share one process, one event loop, one slot, and one share of
+    #: `cpu`, `memory` and `gpu`; 1 by default
+    calls_per_worker: int | None
     keep_warm: Duration | None  #: how long an idle worker process waits for the next call; 10 minutes by default
     isolated: bool | None  #: whether each call runs in a new process
 
@@ -261,6 +265,7 @@ CALL_KINDS = {
     "setup": Kind(str),
     "limit": Kind(str | dict[str, Any] | list[str | dict[str, Any]], parse_limits),
     "concurrency": _number(1, TASKS_PER_JOB_MAX),
+    "calls_per_worker": _number(1, CALLS_PER_WORKER_MAX),
     "keep_warm": _duration(0, DAY_MS),
     "isolated": Kind(bool),
 }
@@ -317,7 +322,7 @@ SUBMIT = Place(
 )
 EXECUTOR = SUBMIT._replace(name="an executor", options=SUBMIT.options | {"id", "on_failure"})
 START = Place("a started job", _CALL - {"output"} | _JOB)
-COMMAND = Place("a command", START.options - _PROCESS)
+COMMAND = Place("a command", START.options - _PROCESS - {"calls_per_worker"})
 STEP = Place(
     "a task in a workflow",
     _CALL - {"inputs", "outputs", "output"},
@@ -376,6 +381,7 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
 
 
 _REMEDIES = {
+    "calls_per_worker": "only the calls of an async def task can share a process",
     "output": "the output is in the logs of the job",
     **dict.fromkeys(SCHEDULE_KINDS, "deploy the workflow or the job file to run it on a schedule"),
 }
@@ -423,6 +429,13 @@ def _check_together(given: Mapping[str, Any], place: Place, key_of: Callable[[st
             f"{key_of('backoff_max')} = {show(given['backoff_max'])}: must be at least as long as backoff, which is "
             f"{show(given['backoff'])}"
         )
+    if given.get("calls_per_worker", 1) > 1:
+        for name in ("isolated", "outputs"):
+            if given.get(name):
+                raise InvalidArgument(
+                    f"{key_of('calls_per_worker')} = {given['calls_per_worker']}: conflicts with {name}, for which "
+                    "each call needs a process to itself; remove one of them"
+                )
     for name in _AMOUNTS:
         if name in given and name in given.get("resources", ()):
             raise InvalidArgument(f"{key_of(name)}: is also set in resources; remove one of them")
@@ -448,6 +461,7 @@ GROUP_FIELDS = {
     "secrets": "secrets",
     "outputs": "outputs",
     "setup": "setup",
+    "calls_per_worker": "calls_per_worker",
     "keep_warm": "keep_warm_ms",
     "isolated": "isolated",
 }

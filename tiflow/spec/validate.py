@@ -27,6 +27,7 @@ from tiflow.spec.model import (
     TASK_FILES_MAX,
     TASKS_PER_JOB_MAX,
     Command,
+    Files,
     Framework,
     GroupSpec,
     JobSpec,
@@ -165,6 +166,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
         check_selector(selector, f"{at}selectors")
     check_resources(group.resources, f"{at}resources")
     _check_outputs(group, at)
+    if group.calls_per_worker > 1:
+        _check_shared_process(group, at)
     if group.files is not None:
         check_files(group, at)
     if group.secrets:
@@ -280,6 +283,23 @@ def check_resources(resources: Mapping[str, int], key: str) -> None:
     for name, amount in resources.items():
         check_id(key, name)
         Between(1, AMOUNT_MAX).check(f"{key}.{name}", amount)
+
+
+def _check_shared_process(group: GroupSpec, at: str) -> None:
+    """Refuse what a call can only have in a process of its own."""
+    key, work, files = f"{at}calls_per_worker", group.work, group.files or Files("")
+    if not isinstance(work, Python):
+        raise InvalidField(key, "only the calls of an async def task can share a process", group.calls_per_worker)
+    conflicts = {
+        "isolated": group.isolated,
+        "outputs": group.outputs,
+        "inputs that differ between calls": files.outputs_of or any(map(placeholders.has_any, files.inputs)),
+        "placement.max_per_executor": group.placement.max_per_executor,
+        "the initializer of an executor": work.initializer,
+    }
+    for name, is_set in conflicts.items():
+        if is_set:
+            raise InvalidField(key, f"conflicts with {name}; remove one of them", group.calls_per_worker)
 
 
 def _check_outputs(group: GroupSpec, at: str) -> None:

@@ -58,11 +58,12 @@ class Process:
         """Run until the next boundary."""
         Process.current = self
         os.environ.update(TIFLOW_JOB_ID=self.placement.job_id, TIFLOW_JOB_UID=str(self.uid))
-        running.current = self._current
+        running.set_current(self._current)
         try:
             self._greenlet.throw(error) if error else self._greenlet.switch()
         finally:
-            self._current, running.current = running.current, None
+            self._current = running.current()
+            running.set_current(None)
 
     def kill(self, kind: str = "failed") -> None:
         self._exit(kind, error="killed" * (kind == "failed"), step=self._step)

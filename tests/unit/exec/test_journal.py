@@ -44,7 +44,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
                 outbox.ended(placement, at[placement], at[placement] + 1, "failed", error="no")
                 at[placement] += 1
             case "start":
-                outbox.started(placement, at[placement])
+                outbox.started(placement, at[placement], at[placement] + 1)
             case "keep":
                 kept.keep(outbox)
             case "take" if outbox.sendable:

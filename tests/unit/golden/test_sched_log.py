@@ -119,6 +119,7 @@ from tiflow.sched.state.snapshot import Head
 from tiflow.spec.apps import AppFunction, AppVersion, Timing
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import (
+    RUN_ALONE,
     After,
     Attachment,
     Blob,
@@ -338,6 +339,11 @@ class Recorder:
         self.propose(PlaceTasks(tuple(Place(uid, "g", index, index + 1, 1, "l", incarnation) for index in (2, 0, 1))))
         started = tuple(TaskEvent(row.id, row.start, row.stop, "started") for row in state.placements_of(uid))
         self.propose(TaskEvents("l", incarnation, started), term_at_ms=self.now_ms + 100)
+        shared = JobSpec("shared", (GroupSpec("g", Python("m:f"), 3, calls_per_worker=3),))
+        place = Place(0, "g", 0, 3, 1, "l", incarnation, "key.1")
+        self.propose(SubmitJob(shared, "token-shared", self.now_ms), PlaceTasks((place,), "shared", "token-shared"))
+        released = TaskEvent(state.next_placement - 1, 0, 1, "released", exit_code=RUN_ALONE)
+        self.propose(TaskEvents("l", incarnation, (released,)))
         self.propose(SetLimit("default", "mail", 2, Rate(3, 60_000), paused=True, reset=True), SweepLimits())
 
     def job_with_rare_fields(self, id: str) -> JobSpec:

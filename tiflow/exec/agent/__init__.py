@@ -7,7 +7,8 @@ timer. `tiflow.exec.run.runner` performs the actions. Because this package reads
 can drive it through any order of events.
 
     core         the state machine and its invariants
-    actions      its input (`Assignment`) and its output (`Run`, `Skip`, `Terminate`, `Kill`, `KillAll`)
+    actions      its input (`Assignment`) and its output (`Run`, `Skip`, `Terminate`, `Cancel`, `Kill`, `KillAll`)
+    shared       the async calls that share a process: their time limits, and who is to blame for a failure
     outbox       reports about tasks, which stay until the leader has committed them
     batch_size   how many tasks a worker process gets at once, from the measured duration of earlier tasks
     mask         replaces the values of secrets in output and errors

@@ -35,6 +35,7 @@ class Assignment(Struct, frozen=True):
     failures: int = 0  #: earlier attempts that have failed
     job_key: str = ""  #: see `tiflow.spec.keys`
     losses: int = 0  #: earlier attempts that were lost, or have failed without a known culprit
+    worker: str = ""  #: name of the process that the tasks share with other calls; "": each task needs a slot
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
@@ -65,8 +66,31 @@ class EndedAttempt(Struct, frozen=True):
     memory_bytes: int = 0
 
 
+class CallEnd(Struct, frozen=True):
+    """How a call has ended in a shared process."""
+
+    call: int  #: see `call_id`
+    result: Result | None  #: None: it has failed or was stopped
+    run_us: int
+    error: str = ""
+    final: bool = False
+    exception: Result | None = None
+    exit_code: int = 0
+    stopped: bool = False
+    was_held_up: bool = False  #: whether it has lost much of its time limit, because other calls blocked the loop
+    cpu_us: int = 0
+    memory_bytes: int = 0
+
+
+def call_id(number: int, index: int) -> int:
+    """Identify a call of a batch in a shared process."""
+    return (number & 0xFFFFFFFF) << 32 | index
+
+
 class Run(Struct, frozen=True):
-    """Start tasks [start, stop) of a placement in a slot."""
+    """Start tasks [start, stop) of a placement in a slot.
+
+    A negative slot is a shared process. It gets further batches while it runs, and begins all their calls at once."""
 
     slot: int
     number: int  #: number of the batch; events with another number are stale
@@ -88,6 +112,13 @@ class Terminate(Struct, frozen=True):
 
     slot: int
     reason: str = ""  #: canceled, paused, drained, timeout
+
+
+class Cancel(Struct, frozen=True):
+    """Cancel one call of a shared process."""
+
+    slot: int
+    call: int  #: see `call_id`
 
 
 class Kill(Struct, frozen=True):
@@ -112,6 +143,6 @@ def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
     return isinstance(result, KeptResult) and not result.url
 
 
-Action: TypeAlias = Run | Skip | Terminate | Kill | KillAll | Replicate
+Action: TypeAlias = Run | Skip | Terminate | Cancel | Kill | KillAll | Replicate
 #: Performs actions in order: `Runner.perform`. Code that gives events to the agent passes it the agent's answer.
 Perform: TypeAlias = Callable[[Iterable[Action]], None]

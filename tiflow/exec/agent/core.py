@@ -8,6 +8,9 @@ the leader can start them on other executors shortly afterwards.
        │                  └──skipped, worker died──▶ waiting again (not started)
        └──revoked──▶ canceled        └──drained──▶ released
 
+Async calls that share a process skip the batches: they all run at once in the process that the leader has named,
+which takes one slot for as long as it has a call; see `shared`.
+
 A task whose result must be durable leaves its slot, but is reported only when that result is on two machines.
 
 Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
@@ -30,6 +33,7 @@ from msgspec import Struct
 from tiflow.exec.agent.actions import (
     Action,
     Assignment,
+    CallEnd,
     EndedAttempt,
     Kill,
     KillAll,
@@ -41,10 +45,10 @@ from tiflow.exec.agent.actions import (
 )
 from tiflow.exec.agent.batch_size import Key, Paces
 from tiflow.exec.agent.outbox import Outbox, Used
+from tiflow.exec.agent.shared import STARTED_AFTER_S, Call, Death, SharedProcess, Verdict, verdict_of
 from tiflow.spec.failures import cut
 from tiflow.spec.model import EXECUTOR_FAULT, NOT_STARTED, Command, Framework, KeptResult, Python, Result
 
-STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
 #: A backlog should last 0.1 s. After STALE_S it is released, if it has more than LARGE_BACKLOG tasks per slot, or
 #: would take longer than STALE_S again.
 LARGE_BACKLOG, STALE_S = 512, 3.0
@@ -68,6 +72,7 @@ class _Placement(Struct):
     stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
     revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
+    calls: int = 0  #: its tasks that run in shared processes
 
 
 class _Batch(Struct):
@@ -111,6 +116,7 @@ class Agent:
         self._killing = False  #: whether a KillAll is in progress
         self._slots = slots
         self._batches: list[_Batch | None] = [None] * slots  #: by slot; longer than `slots` once tasks were blocked
+        self._shared: dict[int, SharedProcess] = {}  #: by slot, which is negative
         self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
         self._placements: dict[int, _Placement] = {}
         self._paces = Paces()
@@ -170,6 +176,9 @@ class Agent:
         placement.revoked |= frozenset(indexes)
         self._cancel_revoked(placement)
         grace_s = placement.assignment.spec.grace_ms / 1_000
+        for process in self._processes_of(placement):
+            calls = [call for call in process.calls_of(placement_id) if call.index in placement.revoked]
+            actions += process.stop(calls, "canceled", now)
         for slot, batch in enumerate(self._batches):
             if (
                 batch is None
@@ -192,7 +201,7 @@ class Agent:
             if placement is not None:
                 placement.ending = "forgotten"
                 placement.waiting.clear()
-                actions += self._stop(placement, 0, now)
+                actions += self._stop(placement, 0, now, at_once=True)
         return actions + self._fill(now)
 
     def block(self, tasks: Iterable[tuple[int, int]], now: float, stalled: Container[int] = ()) -> list[Action]:
@@ -219,6 +228,9 @@ class Agent:
         for batch in filter(None, self._batches):
             is_stalled = batch.placement.assignment.placement in stalled and self._is_blocked(batch)
             batch.resumed_at = math.inf if is_stalled else min(batch.resumed_at, now)
+        without_room = {(id, index) for id, indexes in self._blocked.items() if id in stalled for index in indexes}
+        for process in self._shared.values():
+            process.pause_time_limits(without_room, now)
         if projects := self._stalled_projects():
             for placement in [one for one in self._placements.values() if one.assignment.project in projects]:
                 self._end_waiting(placement, "released")
@@ -241,6 +253,7 @@ class Agent:
         self.lapsed = True
         self.lease_until = float("-inf")
         self._placements.clear()
+        self._shared.clear()
         self._blocked.clear()
         self._deaths.clear()
         self.outbox.clear()
@@ -304,23 +317,7 @@ class Agent:
         batch = self._batch_in(slot, number)
         if batch is None:
             return actions
-        placement = batch.placement
-        if is_only_here(exception) and placement.assignment.spec.has_durable_result and not placement.ending:
-            placement.unreported = _Unreported(run_us, used, error, final)
-            actions.append(Replicate(placement.assignment, exception))
-        else:
-            self._report(
-                batch,
-                batch.next,
-                batch.next + 1,
-                "failed",
-                error=error,
-                exit_code=exit_code,
-                final=final,
-                exception=exception,
-                run_us=run_us,
-                **used,
-            )
+        actions += self._report_failure(batch, _Unreported(run_us, used, error, final), exception, exit_code)
         self._record(batch, 1, "failed", run_us, used, error)
         self._advance(batch, 1, run_us, now)
         return actions
@@ -465,6 +462,95 @@ class Agent:
         self._killing = False
         return self._fill(now)
 
+    # ---- events of shared processes
+
+    def calls_ended(
+        self, slot: int, ends: Iterable[CallEnd], now: float, *, refused: Sequence[int] = (), is_closed: bool = False
+    ) -> list[Action]:
+        """Record the ends of calls. `refused`: calls that have not begun, because they need a new process.
+        `is_closed`: whether the process can take no further calls. Its slot is free once it has no calls."""
+        actions = self._check_lease(now)
+        process = self._shared.get(slot)
+        if process is None:
+            return actions
+        process.is_closed |= is_closed or bool(refused)
+        for end in ends:
+            if (call := process.calls.pop(end.call, None)) is not None:
+                actions += self._end_call(call, end, verdict_of(call, end))
+        for id in reversed(refused):
+            if (call := process.calls.pop(id, None)) is not None and (batch := self._take_call(call)) is not None:
+                self._put_back(batch, call.index)
+                self._drop_if_done(call.assignment.placement)
+        if process.calls and not refused:
+            return actions
+        if not process.calls:
+            del self._shared[slot]
+        return actions + self._fill(now)
+
+    def shared_worker_died(self, slot: int, death: Death, now: float) -> list[Action]:
+        """Free the slot of a shared process that has died, and report its calls."""
+        actions = self._check_lease(now)
+        process = self._shared.pop(slot, None)
+        if process is not None:
+            for call, verdict in process.verdicts(death):
+                actions += self._end_call(call, CallEnd(call.id, None, int((now - call.since) * 1e6)), verdict)
+        return actions + self._fill(now)
+
+    def _end_call(self, call: Call, end: CallEnd, verdict: Verdict | None) -> list[Action]:
+        batch = self._take_call(call)
+        if batch is None:
+            return []
+        actions: list[Action] = []
+        used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
+        if verdict is not None:
+            kind, error, code = verdict
+            self._report(batch, call.index, batch.stop, kind, error=error, exit_code=code, run_us=end.run_us, **used)
+        elif end.result is not None:
+            kind, error = "succeeded", ""
+            actions = self._report_success(batch, [end.result], end.run_us, used)
+        else:
+            kind, error = "failed", end.error
+            failure = _Unreported(end.run_us, used, end.error, end.final)
+            actions = self._report_failure(batch, failure, end.exception, end.exit_code)
+        self._record(batch, 1, kind, end.run_us, used, error)
+        self._drop_if_done(call.assignment.placement)
+        return actions
+
+    def _take_call(self, call: Call) -> _Batch | None:
+        """Remove a call from its placement. Return it as a batch of one task; None if it was forgotten."""
+        placement = self._placements.get(call.assignment.placement)
+        if placement is None or placement.assignment is not call.assignment:
+            return None
+        placement.calls -= 1
+        return _Batch(0, placement, call.index, call.index, call.index + 1, call.index, call.since, math.inf)
+
+    def _processes_of(self, placement: _Placement) -> list[SharedProcess]:
+        return [process for process in self._shared.values() if process.name == placement.assignment.worker]
+
+    def _open_process(self, placement: _Placement) -> SharedProcess | None:
+        """Return the running process that the waiting calls of a placement can join."""
+        return next((process for process in self._processes_of(placement) if not process.is_closed), None)
+
+    def _start_calls(self, placement: _Placement, now: float) -> list[Action]:
+        """Start all waiting calls of a placement. Unless their process runs already, they need a free slot."""
+        assignment, process = placement.assignment, self._open_process(placement)
+        if process is None:
+            process = SharedProcess(-self._number - 1, assignment.worker)
+            self._shared[process.slot] = process
+        runs: list[Action] = []
+        while placement.waiting:
+            run = self._run(process.slot, assignment, *placement.waiting.popleft())
+            process.add(run, now)
+            placement.calls += run.stop - run.start
+            runs.append(run)
+        return runs
+
+    def _has_slot(self, process: SharedProcess) -> bool:
+        """Whether a process has a call that does not wait for other jobs."""
+        return any(
+            call.index not in self._blocked.get(call.assignment.placement, ()) for call in process.calls.values()
+        )
+
     # ---- time
 
     def tick(self, positions: Mapping[int, tuple[int, int, float]], now: float) -> list[Action]:
@@ -480,11 +566,13 @@ class Agent:
         for slot, batch in enumerate(self._batches):
             if batch is not None:
                 actions += self._check_times(slot, batch, now)
+        for process in self._shared.values():
+            actions += process.tick(self.outbox, now)
         return actions + self._fill(now)
 
     def next_tick(self) -> float | None:
         """Return when `tick` must be called next, if no other event comes first; None: never."""
-        times = []
+        times = [min(self.lease_until, process.tick_at) for process in self._shared.values()]
         for batch in self._batches:
             if batch is not None:
                 times.append(self.lease_until)
@@ -519,7 +607,7 @@ class Agent:
         actions = self.drain(now)
         for placement in list(self._placements.values()):
             placement.ending = placement.ending or "released"
-            actions += self._stop(placement, 0, now)
+            actions += self._stop(placement, 0, now, at_once=True)
         return actions
 
     # ---- state
@@ -530,7 +618,7 @@ class Agent:
 
     @property
     def busy_slots(self) -> int:
-        return sum(batch is not None for batch in self._batches)
+        return sum(batch is not None for batch in self._batches) + len(self._shared)
 
     @property
     def waiting_tasks(self) -> int:
@@ -555,7 +643,8 @@ class Agent:
 
     def running(self) -> list[Assignment]:
         """Return the assignment of each busy slot."""
-        return [batch.placement.assignment for batch in self._batches if batch is not None]
+        shared = [next(iter(process.calls.values())).assignment for process in self._shared.values()]
+        return [batch.placement.assignment for batch in self._batches if batch is not None] + shared
 
     def has(self, placement_id: int) -> bool:
         """Whether a placement has unfinished tasks."""
@@ -568,6 +657,10 @@ class Agent:
 
     def runs(self, job_uid: int, group: str, index: int, attempt: int) -> bool:
         """Whether this attempt may still write to its log."""
+        for call in (call for process in self._shared.values() for call in process.calls.values()):
+            task = call.assignment
+            if call.index == index and (task.job_uid, task.group, task.attempt) == (job_uid, group, attempt):
+                return True
         return any(
             batch is not None
             and batch.next <= index < batch.stop
@@ -595,23 +688,38 @@ class Agent:
         if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
             return []
         actions: list[Action] = []
-        waiting = (one for one in self._placements.values() if one.waiting and one.assignment.is_ready)
-        placement = next(waiting, None)
-        if placement is None:
-            return actions
-        free = self._slots - sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
-        self._batches += [None] * (free - self._batches.count(None))
-        for slot, batch in enumerate(self._batches):
-            if placement is None or free <= 0:
-                break
-            if batch is None:
-                actions.append(self._start(slot, placement, now))
+        free: int | None = None
+        oldest: _Placement | None = None  # of those that get no slot
+        for placement in self._placements.values():
+            if not (placement.waiting and placement.assignment.is_ready):
+                continue
+            if free is None:
+                free = self._free_slots()
+            if placement.assignment.worker:
+                process = self._open_process(placement)
+                needs_slot = process is None or not self._has_slot(process)
+                # a closed process still has the resources that the leader has counted for its name
+                lacks_resources = (
+                    process is None and placement.assignment.spec.resources and self._processes_of(placement)
+                )
+                if not (needs_slot and free <= 0) and not lacks_resources:
+                    actions += self._start_calls(placement, now)
+                    free -= needs_slot
+                continue
+            while placement.waiting and free > 0:
+                actions.append(self._start(placement, now))
                 free -= 1
-                if not placement.waiting:
-                    placement = next(waiting, None)
-        if placement is not None and not actions:
-            self._release_backlog(placement, now)
+            if placement.waiting:
+                oldest = oldest or placement
+                if not self._shared:  # otherwise later calls may join a process
+                    break
+        if oldest is not None and not actions:
+            self._release_backlog(oldest, now)
         return actions
+
+    def _free_slots(self) -> int:
+        batches = sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
+        return self._slots - batches - sum(map(self._has_slot, self._shared.values()))
 
     def _release_backlog(self, oldest: _Placement, now: float) -> None:
         """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
@@ -631,16 +739,22 @@ class Agent:
         tasks = self._blocked.get(batch.placement.assignment.placement, ())
         return any(batch.next <= index < batch.stop for index in tasks)
 
-    def _start(self, slot: int, placement: _Placement, now: float) -> Run:
+    def _start(self, placement: _Placement, now: float) -> Run:
+        if None not in self._batches:
+            self._batches.append(None)
+        slot = self._batches.index(None)
         start, end = placement.waiting.popleft()
         stop = min(end, start + self._batch_tasks(placement.assignment))
         if stop < end:
             placement.waiting.appendleft((stop, end))
+        run = self._run(slot, placement.assignment, start, stop)
+        self._batches[slot] = _Batch(run.number, placement, start, start, stop, start, now, now + STARTED_AFTER_S)
+        return run
+
+    def _run(self, slot: int, assignment: Assignment, start: int, stop: int) -> Run:
         self._number += 1
-        self._batches[slot] = _Batch(self._number, placement, start, start, stop, start, now, now + STARTED_AFTER_S)
-        offset = placement.assignment.start
-        items = placement.assignment.items[start - offset : stop - offset]
-        return Run(slot, self._number, placement.assignment, start, stop, items)
+        items = assignment.items[start - assignment.start : stop - assignment.start]
+        return Run(slot, self._number, assignment, start, stop, items)
 
     def _batch_tasks(self, assignment: Assignment) -> int:
         if isinstance(assignment.spec.work, Command | Framework):
@@ -680,7 +794,7 @@ class Agent:
 
     def _drop_if_done(self, placement_id: int) -> None:
         placement = self._placements.get(placement_id)
-        if placement is None or placement.waiting or placement.unreported:
+        if placement is None or placement.waiting or placement.unreported or placement.calls:
             return
         if not any(batch is not None and batch.placement is placement for batch in self._batches):
             del self._placements[placement_id]
@@ -692,9 +806,13 @@ class Agent:
         placement.waiting.clear()
         self._drop_if_done(placement.assignment.placement)
 
-    def _stop(self, placement: _Placement, grace_s: float, now: float) -> list[Action]:
-        """Stop the running batches of a placement; after the grace period they are killed."""
+    def _stop(self, placement: _Placement, grace_s: float, now: float, *, at_once: bool = False) -> list[Action]:
+        """Stop the running tasks of a placement; after the grace period they are killed. `at_once`: whether even a
+        shared process is killed without a grace period."""
         actions: list[Action] = []
+        for process in self._processes_of(placement):
+            calls = process.calls_of(placement.assignment.placement)
+            actions += process.stop(calls, placement.ending, now, at_once=at_once)
         for slot, batch in enumerate(self._batches):
             if batch is not None and batch.placement is placement:
                 actions += self._stop_slot(slot, batch, placement.ending, grace_s, now)
@@ -735,7 +853,7 @@ class Agent:
         if batch.reported_index != batch.current and now >= batch.check_at:
             if batch.seen and now >= batch.since + STARTED_AFTER_S:
                 batch.reported_index = batch.current
-                self.outbox.started(batch.placement.assignment.placement, batch.current)
+                self.outbox.started(batch.placement.assignment.placement, batch.current, batch.current + 1)
             else:
                 batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
         # the time limit counts from the start of the task, not of its worker process
@@ -763,6 +881,25 @@ class Agent:
             placement.unreported = _Unreported(run_us, used)
             return [Replicate(placement.assignment, results[0])]
         self.outbox.succeeded(placement.assignment.placement, batch.next, results, run_us, **used)
+        return []
+
+    def _report_failure(self, batch: _Batch, task: _Unreported, exception: Result | None, code: int) -> list[Action]:
+        placement = batch.placement
+        if is_only_here(exception) and placement.assignment.spec.has_durable_result and not placement.ending:
+            placement.unreported = task
+            return [Replicate(placement.assignment, exception)]
+        self._report(
+            batch,
+            batch.next,
+            batch.next + 1,
+            "failed",
+            error=task.error,
+            exit_code=code,
+            final=task.final,
+            exception=exception,
+            run_us=task.run_us,
+            **task.used,
+        )
         return []
 
     def _report(

@@ -74,9 +74,10 @@ class Outbox:
         reports = [r for batch in self.in_flight.values() for r in batch.reports]
         return dict.fromkeys(report.placement for report in (*reports, *self._pending.values()))
 
-    def started(self, placement: int, index: int) -> None:
-        self._append(Report(placement, index, index + 1, "started"))
-        self._started[placement, index] = self._number
+    def started(self, placement: int, start: int, stop: int) -> None:
+        self._append(Report(placement, start, stop, "started"))
+        if stop == start + 1:
+            self._started[placement, start] = self._number
 
     def succeeded(
         self,

@@ -82,9 +82,10 @@ class Box:
     def write_token(self, run: Run) -> None:
         """Give the tasks of a batch their token, in a file. A variable would end up in logs."""
         with suppress(OSError):
-            os.pwrite(
-                self._token_fd, task_token(self._key, run.assignment.placement, run.start, run.stop).encode(), 0
-            )
+            os.pwrite(self._token_fd, self.token_of(run).encode(), 0)
+
+    def token_of(self, run: Run) -> str:
+        return task_token(self._key, run.assignment.placement, run.start, run.stop)
 
     def open(self, name: str) -> None:
         self.work_dir = f"{self.path}/{name}"

@@ -67,7 +67,10 @@ def batch_path(box: str) -> str:
     return f"{box}.batch"
 
 
-def new_result(box: str, index: int, attempt: int) -> str:
+def new_result(box: str, index: int, attempt: int, placement: int = 0) -> str:
+    """`placement` is only given for calls that share their box with those of other groups."""
+    if placement:
+        return f"{box}/result.{index}.{attempt}.{placement}"
     return f"{box}/result.{index}.{attempt}"
 
 

@@ -36,7 +36,10 @@ def task_of(run: Run, index: int) -> Task:
     return Task(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
 
 
-def store_result(box: str, task: Task, result: Result | None, *, is_exception: bool = False) -> None:
+def store_result(
+    box: str, task: Task, result: Result | None, *, is_exception: bool = False, placement: int = 0
+) -> None:
+    """See `layout.new_result` for `placement`."""
     if not isinstance(result, KeptResult):
         return
     data_dir = layout.data_dir_of(box)
@@ -45,7 +48,7 @@ def store_result(box: str, task: Task, result: Result | None, *, is_exception: b
             layout.mark_shared(data_dir, task.job_uid)
         else:
             path = layout.result_path(data_dir, *task, result.sha256 if is_exception else "")
-            _move(layout.new_result(box, task.number, task.attempt), path, 0)
+            _move(layout.new_result(box, task.number, task.attempt, placement), path, 0)
     except OSError as error:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from error
 
@@ -61,7 +64,7 @@ def store_files(box: str, task: Task) -> None:
         raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
 
 
-def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> list[End]:
+def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool, placement: int = 0) -> list[End]:
     """Keep what the consecutive tasks of a worker process have left. Return their Ends; a task whose result or files
     cannot be kept has failed."""
     kept = list(ends)
@@ -72,7 +75,7 @@ def store_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> 
             try:
                 if has_outputs:
                     store_files(box, task)
-                store_result(box, task, outcome, is_exception=not end.result)
+                store_result(box, task, outcome, is_exception=not end.result, placement=placement)
             except OSError as error:
                 if end.result is not None:
                     kept[at] = replace(end, result=None, error=cut(str(error)), is_fault=True)

@@ -71,10 +71,18 @@ class ResultWriter(Struct, frozen=True):
     results_url: str = ""
 
     def write(
-        self, job_uid: int, group: str, index: int, attempt: int, data: bytes, *, is_durable: bool = False
+        self,
+        job_uid: int,
+        group: str,
+        index: int,
+        attempt: int,
+        data: bytes,
+        *,
+        is_durable: bool = False,
+        placement: int = 0,
     ) -> Result:
         """Store an encoded result, if it is large. Return the result itself, or a reference to it. See
-        `GroupSpec.has_durable_result` for `is_durable`.
+        `GroupSpec.has_durable_result` for `is_durable`, and `layout.new_result` for `placement`.
 
         Raises:
             ResultTooLarge: The result is too large.
@@ -87,7 +95,7 @@ class ResultWriter(Struct, frozen=True):
         if len(data) <= (DURABLE_INLINE_BYTES_MAX if is_durable else RESULT_INLINE_BYTES_MAX):
             return data
         digest = hashlib.sha256(data).hexdigest()
-        path = layout.new_result(self.box, index, attempt)
+        path = layout.new_result(self.box, index, attempt, placement)
         if self.results_url:
             directory = layout.store_dir(layout.data_dir_of(self.box))
             place = directory, job_uid, group, index, attempt

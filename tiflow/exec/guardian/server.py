@@ -337,7 +337,10 @@ class Guardian:
         self._sandbox.close()
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         settings = replace(self._settings, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
-        worker.serve(fds[0], fds[1], settings)
+        to_share = worker.serve(fds[0], fds[1], settings)
+        from tiflow.exec.worker.shared import SharedWorker  # late, because few programs need asyncio
+
+        SharedWorker(to_share).serve()
 
     # ---- end of processes
 

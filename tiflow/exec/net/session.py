@@ -405,9 +405,7 @@ class Session:
                     await stream.write(pb.ExecutorMessage(step_calls=calls))
             if now() >= progress_at:
                 progress_at = now() + PROGRESS_S
-                self._context.progress.read_all(
-                    (one.box, one.run.assignment) for one in self._runner.processes() if one.run is not None
-                )
+                self._context.progress.read_all(self._runner.boxes())
             for progress in self._context.progress.take_messages():  # before the ends of their placements
                 await stream.write(pb.ExecutorMessage(progress=progress))
             outbox = self._agent.outbox

@@ -42,6 +42,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         failures=message.failures,
         losses=message.losses,
         job_key=message.job_key,
+        worker=message.worker,
         items=items,
         left=message.left,
         tentative=message.tentative,

@@ -10,6 +10,7 @@ routes the guardian's events to the driver that owns the child. Drivers tell the
     member_driver       the driver of job masters and workers of job types (members)
     members             serves the calls and messages of members; `liveness` decides when a member is stuck
     python              the driver of Python tasks
+    shared              the driver of async calls that share worker processes
     worker_pool         forks, reuses and ends worker processes
     worker_process      the agent's end of one worker process: its socket, shared memory and output
     pipes               reads the stdout and stderr of a process of any kind

@@ -15,6 +15,7 @@ from tiflow.exec.data.results import ResultTooLarge
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
+    StartFailed,
 )
 from tiflow.exec.run.output_files import OutputCollector
 from tiflow.spec import names
@@ -128,6 +129,13 @@ class Driver(ABC, Generic[P]):
         if text.endswith("SIGKILL") and self._context.oom_kills.has_new():
             return f"{text} because memory ran out"
         return text
+
+    def _describe_death(self, end: ChildEnded) -> str:
+        if isinstance(end, StartFailed):
+            return f"worker could not be started: {end.error}"
+        if end.exit_code >= 0:
+            return f"worker ended with {self._describe_exit(end)}"
+        return f"worker was {self._describe_exit(end)}"
 
     def _mark_shared(self, run: Run) -> None:
         """Record that a dead process may have left a result in the shared store, to be removed with its job."""

@@ -14,7 +14,6 @@ from tiflow.exec.data.results import End
 from tiflow.exec.guardian.protocol import (
     ChildEnded,
     Exited,
-    StartFailed,
 )
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, identity_variables
@@ -178,13 +177,6 @@ class PythonDriver(Driver[WorkerProcess]):
             run.slot, run.number, running, error, now(), step, is_shared=is_shared, memory_bytes=memory_bytes
         )
         self._perform(actions)
-
-    def _describe_death(self, end: ChildEnded) -> str:
-        if isinstance(end, StartFailed):
-            return f"worker could not be started: {end.error}"
-        if end.exit_code >= 0:
-            return f"worker ended with {self._describe_exit(end)}"
-        return f"worker was {self._describe_exit(end)}"
 
     async def _collect_files(self, worker: WorkerProcess, run: Run, index: int) -> None:
         if not index == worker.next_index < run.stop:

@@ -8,7 +8,8 @@ from typing import Any
 
 import structlog
 
-from tiflow.exec.agent.actions import Action, Assignment, Kill, KillAll, Replicate, Run, Skip, Terminate
+from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, KillAll, Replicate, Run, Skip, Terminate
+from tiflow.exec.boxes.pool import Box
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.shares import DiskShares
 from tiflow.exec.guardian.protocol import (
@@ -26,6 +27,7 @@ from tiflow.exec.run.driver import Driver, Position, Process
 from tiflow.exec.run.member_driver import MemberDriver
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.run.result_copies import ResultCopies
+from tiflow.exec.run.shared import SharedDriver
 from tiflow.spec.model import Command, Framework
 
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
@@ -45,7 +47,14 @@ class Runner:
         self._command_driver = CommandDriver(context, self.perform)
         self._member_driver = MemberDriver(context, self.perform)
         self._python_driver = PythonDriver(context, self.perform)
-        self._drivers: list[Driver[Any]] = [self._command_driver, self._member_driver, self._python_driver]
+        self._shared_driver = SharedDriver(context, self.perform, self._python_driver.workers)
+        # the last driver owns the pool, and so all processes that the one before it has not taken from there
+        self._drivers: list[Driver[Any]] = [
+            self._command_driver,
+            self._member_driver,
+            self._shared_driver,
+            self._python_driver,
+        ]
         self._slot_drivers: dict[int, Driver[Any]] = {}  #: the driver of the current or last batch, by slot
         self.members = self._member_driver.members
         self.workers = self._python_driver.workers
@@ -84,7 +93,8 @@ class Runner:
             match waiting.popleft():
                 case Run() as run:
                     driver = self._driver_for(run.assignment)
-                    self._slot_drivers[run.slot] = driver
+                    if run.slot >= 0:
+                        self._slot_drivers[run.slot] = driver
                     waiting += driver.start(run)
                     if "memory" in run.assignment.spec.resources:
                         self.workers.make_room()
@@ -92,8 +102,10 @@ class Runner:
                     self._slot_drivers[slot].skip(slot, number)
                 case Terminate(slot, reason):
                     self._slot_drivers[slot].terminate(slot, reason)
+                case Cancel(slot, call):
+                    self._shared_driver.cancel(slot, call)
                 case Kill(slot):
-                    self._slot_drivers[slot].signal(slot, signal.SIGKILL)
+                    self._slot_drivers.get(slot, self._shared_driver).signal(slot, signal.SIGKILL)
                 case KillAll():
                     self._killed.clear()
                     context.tasks.spawn(self._kill_all())
@@ -114,6 +126,8 @@ class Runner:
                 return self._command_driver
             case Framework():
                 return self._member_driver
+            case _ if assignment.worker:
+                return self._shared_driver
             case _:
                 return self._python_driver
 
@@ -219,6 +233,11 @@ class Runner:
     def processes(self) -> list[Process]:
         """Return the processes that run tasks."""
         return [process for driver in self._drivers for process in driver.busy.values()]
+
+    def boxes(self) -> list[tuple[Box, Assignment]]:
+        """Return the assignments that have running tasks, each with the box of its process."""
+        runs = [(process, process.run) for process in self.processes() if process.run is not None]
+        return [(process.box, run.assignment) for process, run in (*runs, *self._shared_driver.runs())]
 
     @property
     def stuck(self) -> str:

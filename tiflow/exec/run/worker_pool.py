@@ -56,7 +56,11 @@ class WorkerPool:
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Run a batch in an idle process of its program, or in a clean one."""
-        assignment = run.assignment
+        process = self.busy[run.slot] = self.take(run.assignment)
+        process.start(run, variables)
+
+    def take(self, assignment: Assignment) -> WorkerProcess:
+        """Return a process for the tasks of an assignment. The caller has it until `put_back` or `remove`."""
         key = _key(assignment)
         process = self._take_idle(assignment, key)
         if process is None:
@@ -65,9 +69,13 @@ class WorkerPool:
             process = self._take_clean(assignment)
             process.key = key
             process.assignment = replace(assignment, items=())
-        self.busy[run.slot] = process
-        process.start(run, variables)
         self.refill()
+        return process
+
+    def can_run(self, process: WorkerProcess, assignment: Assignment) -> bool:
+        """Whether a process that runs calls can take those of a further assignment."""
+        is_current = not (process.has_old_secret or process.stopping)
+        return is_current and process.key == _key(assignment) and assignment.gid in (0, process.box.gid)
 
     def _take_idle(self, assignment: Assignment, key: object) -> WorkerProcess | None:
         """Return the most recently used idle process that can run the tasks of an assignment."""
@@ -112,8 +120,11 @@ class WorkerPool:
         return process
 
     def batch_ended(self, slot: int) -> None:
-        """Free the process of a slot after its batch. It becomes idle, or exits if it must be recycled."""
-        process = self.busy.pop(slot)
+        """Free the process of a slot after its batch."""
+        self.put_back(self.busy.pop(slot))
+
+    def put_back(self, process: WorkerProcess) -> None:
+        """Let a process become idle, or exit if it must be recycled."""
         process.end_batch()
         if process.must_recycle or (process.bound_job and process.has_job_ended):
             self._end(process)
@@ -127,7 +138,7 @@ class WorkerPool:
     def end_jobs(self, uids: Collection[int]) -> None:
         """End the worker processes that are bound to these jobs, with all processes that their tasks have started."""
         self._end_idle(lambda process: process.bound_job in uids)
-        for process in self.busy.values():
+        for process in self.processes.values():
             if process.job_uid in uids:
                 process.has_job_ended = True
 
@@ -216,7 +227,7 @@ class WorkerPool:
             return
         if process.key is None:
             self._clean.remove(process)
-        else:
+        elif process in self._idle:
             self._idle.remove(process)
         process.close()
 
@@ -247,5 +258,5 @@ def _key(assignment: Assignment) -> object:
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, "gpu" in spec.resources),
+        (spec.threads, spec.ulimits, "gpu" in spec.resources, bool(assignment.worker)),
     )

@@ -37,6 +37,29 @@ PERSIST_THREADS = ThreadPoolExecutor(8, thread_name_prefix="tiflow-persist")
 _encode = msgpack.Encoder().encode
 
 
+def batch_of(run: Run, variables: dict[str, str]) -> functions.Batch:
+    assignment = run.assignment
+    return functions.Batch(
+        run.number,
+        assignment.job_uid,
+        assignment.spec,
+        run.start,
+        run.stop,
+        assignment.attempt,
+        run.items,
+        assignment.packs,
+        variables | assignment.secrets,
+        assignment.traceparents,
+        assignment.blob_dir,
+        assignment.reserve_bytes,
+        assignment.failures,
+        assignment.project,
+        assignment.job_key,
+        assignment.placement,
+        is_shared=bool(assignment.worker),
+    )
+
+
 class WorkerProcess:
     """The socket, the shared memory, and the pipes of the tasks' output. `on_ends` is called when there may be new
     Ends to read."""
@@ -66,6 +89,9 @@ class WorkerProcess:
         self.job_uid = 0  #: of its last batch
         self.job_id = ""
         self.grace_s = 0.0  #: time that it has to exit
+        self._keep_warm_s = 0.0  #: of its last batch
+        self._is_shared = False  #: see `share`, also for the next one
+        self._on_output: Callable[[str, bytes], bool] | None = None
         self._on_ends = on_ends
         self._read = 0  #: value of FILLED up to which the Ends were read
         self._ends = 0  #: number of these Ends
@@ -91,12 +117,8 @@ class WorkerProcess:
         self.run = run
         self._read = self._ends = 0
         assignment = run.assignment
-        self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
-        self.has_job_ended = False
-        self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
+        self.note_job(assignment)
         self.box.write_token(run)
-        if assignment.secrets and not self._masks:
-            self._masks = {stream: assignment.mask() for stream in streams.NAMES}
         self._words[worker.FILLED] = 0
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
@@ -104,27 +126,31 @@ class WorkerProcess:
             if self._batch_fd < 0:
                 self._batch_fd = os.open(layout.batch_path(self.box.path), os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._batch_fd, salvage.record(run), 0)
-        body = _encode(
-            functions.Batch(
-                run.number,
-                assignment.job_uid,
-                assignment.spec,
-                run.start,
-                run.stop,
-                assignment.attempt,
-                run.items,
-                assignment.packs,
-                variables | self.box.variables | assignment.secrets,
-                assignment.traceparents,
-                assignment.blob_dir,
-                assignment.reserve_bytes,
-                assignment.failures,
-                assignment.project,
-                assignment.job_key,
-                assignment.placement,
-            )
-        )
-        self._send(body)
+        self._send(_encode(batch_of(run, variables | self.box.variables)))
+
+    def note_job(self, assignment: Assignment) -> None:
+        """Record the job of a new batch."""
+        self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
+        self.has_job_ended = False
+        self._keep_warm_s = assignment.spec.keep_warm_ms / 1_000
+        self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
+        if assignment.secrets and not self._masks:
+            self._masks = {stream: assignment.mask() for stream in streams.NAMES}
+
+    def share(self, on_output: Callable[[str, bytes], bool] | None) -> None:
+        """Run async calls side by side from now on. The caller takes over the socket. `on_output` gets what is
+        written to the descriptors 1 and 2, and returns whether it has logged that."""
+        self._on_output = on_output
+        if not self._is_shared:
+            self._is_shared = True
+            self._send(worker.SHARE)
+
+    def loop_state(self) -> tuple[int, int, int]:
+        """Return the words RUNNING, FREE_NS and BEGUN of a shared process."""
+        return self._words[worker.RUNNING], self._words[worker.FREE_NS], self._words[worker.BEGUN]
+
+    def drain_output(self) -> None:
+        self._pipes.drain()
 
     def _send(self, body: bytes) -> None:
         data = worker.LENGTH.pack(len(body)) + body
@@ -168,7 +194,7 @@ class WorkerProcess:
     @property
     def must_recycle(self) -> bool:
         """Whether the process must be replaced after its batch."""
-        return self.has_old_secret or bool(self._words[worker.RECYCLE])
+        return self.has_old_secret or (self._is_shared and self.stopping) or bool(self._words[worker.RECYCLE])
 
     @property
     def resident_bytes(self) -> int:
@@ -289,6 +315,8 @@ class WorkerProcess:
         return len(data)
 
     def _write(self, stream: str, data: bytes) -> None:
+        if self._on_output is not None and self._on_output(stream, data):
+            return
         position = self.position()
         if self.run is None or position is None or not self.run.start <= position[0] < self.run.stop:
             if self._masks:
@@ -335,12 +363,12 @@ class WorkerProcess:
         self._logged_index = -1
 
     def end_batch(self) -> None:
-        assert self.run is not None
-        spec = self.run.assignment.spec
+        assert self.assignment is not None
+        spec = self.assignment.spec
         assert isinstance(spec.work, Python)
         if self._words[worker.LEFTOVERS] or not spec.work.program.id:
             self.bound_job = self.job_uid
-        self.idle_until_s = procs.now() + spec.keep_warm_ms / 1_000
+        self.idle_until_s = procs.now() + self._keep_warm_s
         self._close_logs()
         self._logs.clear()
         self._step_calls.forget(self._call_id)

@@ -4,6 +4,7 @@ A worker process is a fork of the guardian, and runs batches of Python tasks of 
 a socket, and writes their outcomes to memory that it shares with the agent (see `tiflow.exec.run.worker_process`).
 
     main                       the loop of a worker process, its settings, and the layout of the shared memory
+    shared, shared_protocol    the loop and the messages of a process whose async calls run side by side
     functions, calls, pages    find or unpickle the function of a task, and its arguments
     modules                    the import path, and whether the imported modules are still current
     streams                    keeps the output of consecutive tasks apart

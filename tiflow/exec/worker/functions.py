@@ -50,6 +50,12 @@ class Batch(Struct, array_like=True, frozen=True):
     project: str = ""
     job_key: str = ""  #: see `Assignment`
     placement: int = 0
+    is_shared: bool = False  #: whether its calls run at the same time, beside those of other batches
+
+    @property
+    def result_owner(self) -> int:
+        """See `layout.new_result`."""
+        return self.placement if self.is_shared else 0
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
@@ -59,8 +65,7 @@ class Batch(Struct, array_like=True, frozen=True):
 class Functions:
     """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single program."""
 
-    def __init__(self, process: Process | None = None) -> None:
-        self._process = process
+    def __init__(self) -> None:
         self.is_reusable = True  #: False: a new process must run the remaining tasks
         self._modules: Modules | None = None  #: created for the first task
         self._group = 0, ""  #: job uid and name of the group for which `_modules` were checked
@@ -107,7 +112,7 @@ class Functions:
                 run(setup)
         self.is_reusable = True
 
-    def find(self, batch: Batch, index: int) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
+    def find(self, batch: Batch, index: int, process: Process) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
         assert type(work) is Python  # isinstance takes longer than a short task
@@ -115,7 +120,7 @@ class Functions:
         if self._modules is None:
             self._set_up(batch, work)
         if work.durable:
-            return self._durable(batch, work, _decode(batch.items[index - batch.start]))
+            return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
         if self._calls is not None:
             self._calls.begin()
             self._submitted = 0, None
@@ -157,10 +162,12 @@ class Functions:
         assert arguments is not None
         return arguments
 
-    def _durable(self, batch: Batch, work: Python, item: Any) -> tuple[Callable[..., bytes], Any]:
+    def _durable(self, batch: Batch, work: Python, item: Any, process: Process) -> tuple[Callable[..., bytes], Any]:
         """The part of the client that replays jobs is called like a function of the user."""
         sent = _code_of(batch)[0]
-        if sent.pickled and (batch.spec.name == MASTER_GROUP or self._submitted[0] != batch.job_uid):
+        if sent.pickled and (
+            batch.spec.name == MASTER_GROUP or batch.is_shared or self._submitted[0] != batch.job_uid
+        ):
             self._submitted = 0, None
             self._pickle_loader().begin()  # each replay begins with the same globals of the script
             self._submitted = batch.job_uid, self._load(work, sent.pickled, sent.main)
@@ -186,7 +193,7 @@ class Functions:
             mask,
             self._definitions if sent.pickled else {},
         )
-        return (self._found.get(DURABLE) or self._find(DURABLE)), (self._process, attempt, function, item)
+        return (self._found.get(DURABLE) or self._find(DURABLE)), (process, attempt, function, item)
 
     def _load(self, work: Python, pickled: bytes, main: bytes) -> Callable[..., Any]:
         function, _ = self._pickle_loader().find(replace(work, functions=(pickled,), main=main), None)
@@ -249,7 +256,10 @@ def warm_up() -> None:
 
 def _result(function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any], is_readable: bool) -> bytes:
     """Call the function and encode its return value; see `calls.encode`. Raises the errors of pickling, too."""
-    value = run(function, *args, **kwargs)
+    return encode_result(run(function, *args, **kwargs), is_readable)
+
+
+def encode_result(value: object, is_readable: bool) -> bytes:
     if is_readable or type(value) in SCALARS:
         data = encode_plain(value)
         if data is not None:

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Never
+from typing import Any, Never
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
@@ -74,10 +74,14 @@ RESIDENT = 13  #: set by the worker before DONE: its resident memory in bytes
 LEFTOVERS = 14  #: set like RESIDENT: whether a task has left child processes or threads running
 STEP = 15  #: set by the worker: the step that a workflow runs in this process, or 0
 THREADS = 16  #: set by the worker before each task and before DONE: whether threads of earlier tasks run
-WORDS = 17
+RUNNING = 17  #: set by a shared worker: the `call_id` of the call that has the event loop, or 0
+FREE_NS = 18  #: set by a shared worker: when its event loop was last free, CLOCK_BOOTTIME
+BEGUN = 19  #: set by a shared worker: number of the newest batch that it has begun
+WORDS = 20
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
+SHARE = b"+"  #: instead of the first batch: the process runs async calls side by side, see `shared`
 ASK = b"?"  #: comes before the length of a request
 
 
@@ -119,6 +123,10 @@ def _set_variable(name: bytes, value: bytes) -> None:
     _variables[name] = value
 
 
+class _NoFiles(Exception):
+    """The files of a task cannot be copied, for example because the disk is full."""
+
+
 class Damaged(Exception):
     """The shared memory has invalid data: a task has overwritten it."""
 
@@ -135,8 +143,8 @@ def ends(memory: mmap.mmap, before: int, filled: int, most: int, *, is_durable: 
         raise Damaged(str(error)) from None
 
 
-def serve(fd: int, memory_fd: int, settings: Settings) -> None:
-    """Run batches from the socket `fd` until it is closed, and exit.
+def serve(fd: int, memory_fd: int, settings: Settings) -> "Worker":
+    """Run batches from the socket `fd` until it is closed, and exit. Only a shared worker is returned.
 
     A short job spends most of its CPU time on copying the pages that this new process writes to, and Python writes
     to each object that it uses. So the start uses few modules, and `warm_up` copies pages before a job arrives."""
@@ -150,8 +158,10 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     if not waiting.poll(0):
         warm_up()
     while not worker.stopped and (body := worker.receive()):
+        if body == SHARE:
+            return worker
         worker.run(_decode_batch(body))
-    exit_process(join_threads=not worker.stopped)
+    return exit_process(join_threads=not worker.stopped)
 
 
 def _log_at_info() -> None:
@@ -183,6 +193,7 @@ class Worker:
         self._work_dir: WorkDirectory | SentDirectory | None = None  #: created for the first batch
         self._paths: dict[str, str] = {}  #: see `task_paths`
         self._sent: SentDirectory | None = None  #: the same, if the job has sent files
+        self._has_files = False  #: whether `_sent` is ready for the calls of a shared worker
         self._meter = Meter()
         self._tasks = 0
         self._logged: tuple[object, int] = None, 0  #: the last group that has raised, and the size of its exceptions
@@ -196,13 +207,13 @@ class Worker:
         self.is_leaving = False  #: see `running.Process`
         self._leaves = 0  #: calls of `leave` by the current task
         self._rss_before = 0  #: resident memory after the first batch, in bytes
-        self._fd = fd  #: socket to the agent; -1 in children of tasks
+        self.fd = fd  #: socket to the agent; -1 in children of tasks
         self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
         self._memory = memory
-        self._words = memoryview(memory)[:ENDS_AT].cast("Q")
+        self.words = memoryview(memory)[:ENDS_AT].cast("Q")
         self._result_writer = settings.result_writer(settings.box)
-        self._functions = Functions(self)
-        self._streams = Streams(self._words)
+        self.functions = Functions()
+        self._streams = Streams(self.words)
         self._files = unfinished.Files()
         #: whether a task was stopped; then the process exits, with the task's threads and children
         self.stopped = False
@@ -229,7 +240,7 @@ class Worker:
         if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._restore_sigterm()
-        fd, self._fd = self._fd, -1
+        fd, self.fd = self.fd, -1
         if fd >= 0:
             os.close(fd)
 
@@ -239,9 +250,16 @@ class Worker:
         size = LENGTH.unpack(head)[0] if len(head) == LENGTH.size else 0
         return body if len(body := self._stream.read(size)) == size else b""
 
+    def take_unread(self) -> bytes:
+        """Return what has arrived after the last message, for a caller that reads the socket itself from now on."""
+        os.set_blocking(self.fd, False)
+        data = self._stream.read()
+        os.set_blocking(self.fd, True)
+        return data or b""
+
     def ask(self, request: bytes) -> bytes:
         """See `running.Process`."""
-        if self._fd < 0:
+        if self.fd < 0:
             raise RuntimeError("a child process of a workflow cannot take steps")
         if self.is_leaving:
             self.leave()
@@ -249,7 +267,7 @@ class Worker:
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
         with suppress(ConnectionError):  # the agent has died; the function must not handle that
             while data:
-                data = data[os.write(self._fd, data) :]
+                data = data[os.write(self.fd, data) :]
             reply = self.receive()
             if reply:
                 return reply
@@ -257,16 +275,16 @@ class Worker:
 
     def mark_step(self, number: int) -> None:
         """See `running.Process`."""
-        self._words[STEP] = number
+        self.words[STEP] = number
 
     def is_success(self, error: SystemExit) -> bool:
         """See `running.Process`."""
-        self.stopped = self._words[STOP] >= self._number  # the task's own handler of SIGTERM may exit
+        self.stopped = self.words[STOP] >= self._number  # the task's own handler of SIGTERM may exit
         return not (self.stopped or exit_code(error) or isinstance(error, TaskStopped))
 
     def retire(self) -> None:
         """See `running.Process`."""
-        self._functions.is_reusable = False
+        self.functions.is_reusable = False
 
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""
@@ -275,7 +293,7 @@ class Worker:
             if error:
                 error = cut(self._mask(error))
                 self._streams.write_error(f"tiflow: {error}\n")
-            run_us, is_failed = (boot_ns() - self._words[STARTED_NS]) // 1_000, bool(error)
+            run_us, is_failed = (boot_ns() - self.words[STARTED_NS]) // 1_000, bool(error)
             self._left = End(None, run_us, error, final=is_failed, stopped=not is_failed, leaves=not is_failed)
         self.is_leaving = True
         self._leaves += 1
@@ -290,23 +308,23 @@ class Worker:
     def _exit_after_leaving(self) -> Never:
         try:
             self._streams.flush()
-            words, end = self._words, _encode(self._left)
+            words, end = self.words, _encode(self._left)
             count, size = divmod(words[FILLED], 1 << 32)
             self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
             words[FILLED] = count + 1 << 32 | size + len(end)
             words[RECYCLE], words[DONE] = True, self._number
-            os.write(self._fd, b".")
+            os.write(self.fd, b".")
         finally:
             os._exit(0)
 
     def run(self, batch: Batch) -> None:
         """Run the tasks of a batch in order, until the agent skips the rest."""
-        words, memory, streams = self._words, self._memory, self._streams
+        words, memory, streams = self.words, self._memory, self._streams
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
         if batch.spec.isolated:
             last = batch.start
-        self._functions.check_code(batch)
+        self.functions.check_code(batch)
         has_item_keys = batch.spec.keys_by_item and bool(batch.items)
         notify_ns = boot_ns() + NOTIFY_NS
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
@@ -338,8 +356,7 @@ class Worker:
                 if is_intact:
                     work_dir.clear()
             if notify or index == last:  # the usage of short tasks is measured together
-                cpu_us, memory_bytes = self._meter.read()
-                result = replace(result, cpu_us=cpu_us, memory_bytes=memory_bytes)
+                result = self.with_usage(result)
             end = _encode(result)
             start, at = at, at + len(end)
             memory[start:at] = end
@@ -353,27 +370,53 @@ class Worker:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
             if notify:
                 notify_ns = boot_ns() + NOTIFY_NS
-                os.write(self._fd, b".")
+                os.write(self.fd, b".")
         self._tasks += batch.stop - batch.start
-        self._functions.note_imports()
+        self._become_idle(is_spent=batch.spec.isolated)
+        words[DONE] = batch.number
+        os.write(self.fd, b".")
+
+    def begin_shared(self, batch: Batch) -> None:
+        """Prepare for the calls of a batch, while those of other batches may be running."""
+        self.words[BEGUN] = batch.number
+        if self._work_dir is None or batch.variables | self._paths != self._variables:
+            self._start_batch(batch)
+        self.functions.check_code(batch)
+
+    def end_shared(self, calls_total: int) -> None:
+        """Clean up after the last of the calls that have run side by side."""
+        assert self._work_dir is not None
+        with suppress(OSError):  # no single call is to blame
+            self._files.flush(search=False, may_have_raised=False)
+            if self._work_dir.go_back():
+                self._work_dir.clear()
+        self._tasks, self._has_files = calls_total, False
+        self._become_idle(is_spent=False)
+
+    def with_usage(self, end: End) -> End:
+        """Add the CPU time since the last call of this method, and the peak memory."""
+        cpu_us, memory_bytes = self._meter.read()
+        return replace(end, cpu_us=cpu_us, memory_bytes=memory_bytes)
+
+    def _become_idle(self, *, is_spent: bool) -> None:
+        words = self.words
+        self.functions.note_imports()
         words[RESIDENT] = resident_bytes()
         self._check_left_threads()
         words[LEFTOVERS] = self._has_unjoined_threads or not unfinished.children() <= (self._children or set())
-        words[RECYCLE] = batch.spec.isolated or self._must_recycle()
-        words[DONE] = batch.number
-        os.write(self._fd, b".")
+        words[RECYCLE] = is_spent or self._must_recycle()
 
     def _check_left_threads(self) -> None:
         self._left_threads.intersection_update(unfinished.threads.copy().values())
-        self._words[THREADS] = bool(self._left_threads)
+        self.words[THREADS] = bool(self._left_threads)
 
     def _is_reusable(self) -> bool:
-        return self._functions.is_reusable and (self._sent is None or self._sent.is_reusable())
+        return self.functions.is_reusable and (self._sent is None or self._sent.is_reusable())
 
     def _must_recycle(self) -> bool:
         if 0 < self._settings.tasks_max <= self._tasks or not self._is_reusable():
             return True
-        rss = self._words[RESIDENT]
+        rss = self.words[RESIDENT]
         self._rss_before = self._rss_before or rss
         return 0 < self._settings.growth_bytes_max < rss - self._rss_before
 
@@ -383,8 +426,8 @@ class Worker:
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
-            self._words[STARTED_NS] = boot_ns()
-            self._words[POSITION] = batch.number << 32 | batch.start
+            self.words[STARTED_NS] = boot_ns()
+            self.words[POSITION] = batch.number << 32 | batch.start
             if batch.spec.files is not None:
                 self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
@@ -430,7 +473,7 @@ class Worker:
         if os.getpid() != self._pid:  # a child process of the task: use the default action
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)
-        elif self._stoppable and not self.stopped and self._words[STOP] >= self._number:
+        elif self._stoppable and not self.stopped and self.words[STOP] >= self._number:
             self.stopped = True
             if not self.unwinds:
                 self.leave()
@@ -449,7 +492,7 @@ class Worker:
         run_us, trace = 0, ""
         try:
             self._stoppable = True
-            if self._words[STOP] >= batch.number:  # SIGTERM arrived just before
+            if self.words[STOP] >= batch.number:  # SIGTERM arrived just before
                 self.stopped = True
                 raise TaskStopped
             end = self._run_task(batch, index)
@@ -465,26 +508,36 @@ class Worker:
         # also if the function has ignored the exception: its return value does not count
         return End(None, run_us, stopped=True, trace=trace) if self.stopped else end
 
+    def load(
+        self, batch: Batch, index: int, process: running.Process
+    ) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
+        """Provide the files of a task, and return as `Functions.find` does."""
+        if self._sent is not None and not self._has_files:
+            try:
+                self._sent.begin(batch, index)
+            except OSError as error:
+                raise _NoFiles(str(error)) from None
+        found = self.functions.find(batch, index, process)
+        if self.fd < 0:  # a child that an import or an initializer has forked
+            exit_process()
+        if self._sent is not None and not self._has_files:
+            self._sent.keep_imports()
+        self._has_files = batch.is_shared
+        self.functions.note_imports()
+        if self._children is None:
+            self._children = unfinished.children()
+        return found
+
     def _run_task(self, batch: Batch, index: int) -> End:
         started_ns = time.monotonic_ns()
-        is_calling = False  # whether an exception comes from the user's code
+        is_calling = True
         try:
-            if self._sent is not None:
-                self._sent.begin(batch, index)
-            is_calling = True
-            function, arguments = self._functions.find(batch, index)
-            if self._fd < 0:  # a child that an import or an initializer has forked
-                exit_process()
-            if self._sent is not None:
-                self._sent.keep_imports()
-            self._functions.note_imports()
+            function, arguments = self.load(batch, index, self)
             running.keep_context()
-            if self._children is None:
-                self._children = unfinished.children()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:
-                with running.at_end_of_task:
+                with running.at_end_of_task():
                     value = running.in_new_context(function, *arguments)
             except SystemExit as error:
                 if not self.is_success(error):
@@ -497,27 +550,26 @@ class Worker:
             is_calling = False
             if has_new_threads:
                 self._join_threads(batch, older.values())
-            result: Result = value
-            if len(value) > RESULT_INLINE_BYTES_MAX:
-                result = self._write_result(batch, index, value)
-            return End(result, (time.monotonic_ns() - started_ns) // 1_000)
+            return End(self.result_of(batch, index, value), (time.monotonic_ns() - started_ns) // 1_000)
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
-            if self._fd < 0:
+            if self.fd < 0:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
             if self.is_leaving:
                 return self._left
-            if isinstance(error, CannotRun | ResultTooLarge):
-                return End(None, 0, cut(batch.mask(str(error))), final=True)
             run_us = (time.monotonic_ns() - started_ns) // 1_000
-            if isinstance(error, OSError) and not is_calling:
-                return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
-            return self._raised(batch, index, error, run_us)
+            return self.failure(batch, index, error, run_us, is_calling=is_calling, is_stopped=self.stopped)
 
-    def _raised(self, batch: Batch, index: int, error: BaseException, run_us: int) -> End:
-        """Return the End of a task that has raised an exception."""
+    def failure(
+        self, batch: Batch, index: int, error: BaseException, run_us: int, *, is_calling: bool, is_stopped: bool
+    ) -> End:
+        """Return the End of a task that has raised an exception. `is_calling`: whether the user's code raised it."""
+        if isinstance(error, CannotRun | ResultTooLarge):
+            return End(None, 0, cut(batch.mask(str(error))), final=True)
+        if isinstance(error, _NoFiles) or (isinstance(error, OSError) and not is_calling):
+            return self._fail(End(b"", run_us), batch.mask(str(error)), is_fault=True)
         mask = batch.mask if batch.spec.secrets else None
-        if self.stopped:
-            return End(None, run_us, trace=user_traceback(error, mask))
+        if is_stopped:
+            return End(None, run_us, stopped=True, trace=user_traceback(error, mask))
         if isinstance(error, CallFailed):
             raised, final = error.raised, error.final
         else:
@@ -534,29 +586,32 @@ class Worker:
             self._logged = group, logged_bytes + len(data)
             return data
         try:
-            return self._result_writer.write(*group, index, batch.attempt, data)
+            return self._result_writer.write(*group, index, batch.attempt, data, placement=batch.result_owner)
         except (OSError, ResultTooLarge) as problem:
             self._streams.write_error(f"tiflow: the exception of this task is only described: {problem}\n")
             return Raised(raised.description).encode()
 
-    def _write_result(self, batch: Batch, index: int, value: bytes) -> Result:
-        """A durable result waits for room, because its task must not run again. A stop of the task ends the wait."""
+    def result_of(self, batch: Batch, index: int, value: bytes) -> Result:
+        """Store a result if it is large. A durable result waits for room, because its task must not run again. A stop
+        of the task ends the wait."""
+        if len(value) <= RESULT_INLINE_BYTES_MAX:
+            return value
         task, is_durable = (batch.job_uid, batch.spec.name, index, batch.attempt), batch.spec.has_durable_result
         while True:
             try:
-                return self._result_writer.write(*task, value, is_durable=is_durable)
+                return self._result_writer.write(*task, value, is_durable=is_durable, placement=batch.result_owner)
             except OSError as error:
                 if not (is_durable and is_out_of_room(error)):
                     raise
-                if self._words[NO_ROOM] != batch.number:
+                if self.words[NO_ROOM] != batch.number:
                     self._streams.write_error(f"tiflow: waiting for room: {error}\n")
-                self._words[NO_ROOM] = batch.number
+                self.words[NO_ROOM] = batch.number
             time.sleep(NO_ROOM_PAUSE_S)
 
     def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:
         wait_s = batch.spec.grace_ms / 1e3
         if batch.spec.timeout_ms:  # the wait must not cause a timeout
-            wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
+            wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self.words[STARTED_NS]) / 1e9) / 2)
         names = unfinished.join_threads(older, wait_s)
         if names:
             self._has_unjoined_threads = True

@@ -23,7 +23,7 @@ from tiflow.sched.plan.explain import explain_no_room
 from tiflow.sched.state.commands import BlockTasks
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Placement
-from tiflow.sched.state.room import blocked_max
+from tiflow.sched.state.room import blocked_max, blocked_processes, more_blocked
 from tiflow.spec.model import MASTER_GROUP, JobSpec
 from tiflow.views.records import Explanation
 
@@ -132,7 +132,7 @@ class Waits:
         now_s = self._clock()
         rows = (row for executor in state.tasks_blocked for row in state.placements_on(executor) if row.blocked)
         blocked = {row.id: set(blocked_tasks(row)) for row in rows}
-        new: dict[str, int] = {}  #: by executor: number of tasks that will be blocked now
+        new: dict[str, set[object]] = {}  #: by executor: the processes that will have their first blocked task now
         starting = now_s < self._began_s + WAIT_TTL_S
         wanted = {id: set(tasks) if starting else set[int]() for id, tasks in blocked.items()}
         was_stalled = {id for id in blocked if state.placements[id].stalled}
@@ -141,11 +141,13 @@ class Waits:
         def block(placement: Placement, index: int) -> bool:
             """Return False if the executor has too many blocked tasks."""
             tasks, executor = wanted.setdefault(placement.id, set()), placement.executor
-            if index not in tasks | blocked.get(placement.id, set()):
-                count = state.tasks_blocked.get(executor, 0) + new.get(executor, 0)
-                if count >= blocked_max(state, state.executors[executor]):
+            if index not in blocked.get(placement.id, ()) and more_blocked(state, placement, 1):
+                processes = new.get(executor, set()) | {placement.worker or (placement.id, index)}
+                if blocked_processes(state, executor) + len(processes) > blocked_max(
+                    state, state.executors[executor]
+                ):
                     return False
-                new[executor] = new.get(executor, 0) + 1
+                new[executor] = processes
             tasks.add(index)
             return True
 

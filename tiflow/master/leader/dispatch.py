@@ -282,8 +282,9 @@ def assignment(
         losses=len(placement.lost_on),
         project=job.spec.project,
         job_key=job.key,
+        worker=placement.worker,
     )
-    if placement.attempt == 1 and is_small(spec):
+    if placement.attempt == 1 and is_small(spec) and not placement.worker:
         message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
     if spec.secrets:
         message.secrets.update(reveal(job, spec.secrets, executor))

@@ -63,6 +63,7 @@ def run_anywhere(specs: Iterable[GroupSpec]) -> bool:
     """Whether no group needs special executors, or has a policy that compares all of them."""
     return not any(
         spec.selectors
+        or spec.calls_per_worker > 1
         or spec.placement.spread_over
         or spec.placement.strategy == "binpack"
         or isinstance(spec.work, Framework)

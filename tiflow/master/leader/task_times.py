@@ -63,6 +63,8 @@ class TaskTimes:
         if found is None:
             return 0
         spec = state.spec_of(found)
+        if spec.calls_per_worker > 1:
+            return 0
         if is_small(spec):
             if state.jobs[state.job_ids[uid]].queue_deadline_at_ms:  # which a placement would end
                 return 0

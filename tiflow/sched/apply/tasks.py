@@ -30,8 +30,9 @@ from tiflow.sched.state.model import (
     Retry,
     group_spec,
 )
-from tiflow.sched.state.quota import free_slots, why_held_back
-from tiflow.sched.state.room import Room, blocked_max, room_max
+from tiflow.sched.state.quota import free_slots, why_held_back, why_stopped
+from tiflow.sched.state.room import Room, blocked_max, blocked_processes, more_blocked, room_max
+from tiflow.sched.state.shared_workers import SharedWorker
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
 from tiflow.spec.calls import version_of
 from tiflow.spec.model import (
@@ -39,6 +40,7 @@ from tiflow.spec.model import (
     EXECUTOR_FAULT,
     MASTER_GROUP,
     NOT_STARTED,
+    RUN_ALONE,
     Command,
     GroupSpec,
     Millis,
@@ -61,30 +63,35 @@ def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
         group = draft.group((place.uid, place.group))
         if executor is None or group is None or group.held or not group.waiting or not _takes(state, executor, place):
             continue
-        taken = running.get(executor.uid, state.active(executor.uid)) + place.stop - place.start
+        slots = caps.slots_for(place, group)
+        if slots is None:
+            continue
+        taken = running.get(executor.uid, state.active(executor.uid)) + slots
         if taken > room_max(state, executor):
             continue
-        constrained = (place.uid, place.group) in state.constrained
-        if constrained and not caps.allow(executor, group, place.stop - place.start):
+        constrained = slots and (place.uid, place.group) in state.constrained
+        if constrained and not caps.allow(executor, group, slots):
             continue
         job = state.jobs[state.job_ids[place.uid]]
         project = job.spec.project
         if project not in free:
             free[project] = free_slots(state, project)
-        if free[project] < place.stop - place.start or why_held_back(state, job):
+        if free[project] < slots or why_held_back(state, job) or (not slots and why_stopped(state, project)):
             continue
         buckets = _needed_buckets(state, group, place)
         if buckets is None or grants.room_in_all(buckets) < place.stop - place.start:
             continue
-        if buckets and taken > executor.slots:  # in a backlog, they would hold their limits without running
+        if buckets and slots and taken > executor.slots:  # in a backlog, they would hold their limits without running
             continue
         placement = _place(draft, group, place, buckets)
         if placement is not None:
             grants.take(buckets, placement.left.bit_count())
             running[executor.uid] = taken
-            free[project] -= place.stop - place.start
+            free[project] -= slots
             if constrained:
-                caps.take(executor, group, place.stop - place.start)
+                caps.take(executor, group, slots)
+            if place.worker:
+                caps.worker_of(place, group).calls += placement.left.bit_count()
             accepted.append(placement)
     return tuple(accepted)
 
@@ -119,6 +126,25 @@ class _Caps:
         self._state = state
         self._rooms: dict[str, Room] = {}
         self._held: dict[GroupKey, dict[str, int]] = {}  #: by group and executor: number of placed tasks
+        self._workers: dict[tuple[str, str], SharedWorker] = {}  #: copies, by executor and name
+
+    def slots_for(self, place: Place, group: Group) -> int | None:
+        """Return how many more slots a place takes; None if its calls do not fit into the worker that it names."""
+        count = place.stop - place.start
+        if not place.worker:
+            return count
+        spec, worker = self._state.spec_of(group), self.worker_of(place, group)
+        if worker.calls + count > spec.calls_per_worker or (worker.calls and worker.resources != spec.resources):
+            return None
+        worker.resources = spec.resources
+        return 1 - worker.slots
+
+    def worker_of(self, place: Place, group: Group) -> SharedWorker:
+        key = place.executor, place.worker
+        if key not in self._workers:
+            known = self._state.workers.get(place.executor, {}).get(place.worker)
+            self._workers[key] = replace(known or SharedWorker(self._state.spec_of(group).resources))
+        return self._workers[key]
 
     def allow(self, executor: Executor, group: Group, count: int) -> bool:
         spec, room = self._state.spec_of(group), self._room(executor)
@@ -189,6 +215,7 @@ def reusable_slots(state: Tables, command: TaskEvents) -> int:
         placement = state.placements.get(event.placement)
         if (
             placement is None
+            or placement.worker
             or event.kind not in _END_HANDLERS
             or not placement.start <= event.start < event.stop <= placement.stop
         ):
@@ -211,7 +238,10 @@ def block_tasks(draft: Draft, command: BlockTasks) -> None:
     bits &= placement.left
     more = bits.bit_count() - placement.blocked.bit_count()
     most = blocked_max(draft.state, draft.state.executors[placement.executor])
-    if more > 0 and draft.state.tasks_blocked.get(placement.executor, 0) + more > most:
+    if (
+        more > 0
+        and blocked_processes(draft.state, placement.executor) + more_blocked(draft.state, placement, more) > most
+    ):
         raise ResourceExhausted(f"at most {most} tasks of this executor can wait for other jobs at the same time")
     _set_blocked(draft, replace(placement, stalled=command.stalled), bits)
 
@@ -343,7 +373,7 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
     assert job is not None, f"group {key} has no job"
     if job.paused or job.uid in draft.state.deferred or is_outdated(draft.state, job):
         return None
-    failures, lost_on = 0, _NO_LOSSES
+    failures, lost_on, is_alone = 0, _NO_LOSSES, False
     cursor = group.cursor
     left = bitsets.full(place.stop - place.start)
     if place.attempt == 1 and place.start >= cursor:
@@ -362,7 +392,7 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
         first = _take_retries(draft, key, place, in_any_order=bool(buckets))
         if first is None:
             return None
-        failures, lost_on = first.failures, first.lost_on
+        failures, lost_on, is_alone = first.failures, first.lost_on, first.is_alone
     if not job.started_at_ms:
         draft.add_event(job.uid, JobEvent("started"))
     version = version_of(job.spec)
@@ -384,6 +414,8 @@ def _place(draft: Draft, group: Group, place: Place, buckets: tuple[Bucket, ...]
         lost_on=lost_on,
         placed_at_ms=draft.state.wall_ms,
         buckets=buckets,
+        worker=place.worker,
+        is_alone=is_alone,
     )
     draft.next_placement += 1
     draft.placements[placement.id] = placement
@@ -419,7 +451,7 @@ def _take_retries(draft: Draft, key: GroupKey, place: Place, *, in_any_order: bo
         if retry is None or retry.attempt != place.attempt or retry.due_at_ms > draft.state.now_ms:
             return None
         taken.append(retry)
-        if (retry.failures, retry.lost_on) != (taken[0].failures, taken[0].lost_on):
+        if not has_same_history(retry, taken[0]) or (retry.is_alone and place.worker):
             return None
         position = retry.stop
     for retry in taken:
@@ -435,6 +467,11 @@ def _keep_waiting(draft: Draft, key: GroupKey, retry: Retry) -> None:
     """Write a new row for tasks that have waited before."""
     draft.retries[(*key, retry.index)] = retry
     draft.split_retries.add((*key, retry.index))
+
+
+def has_same_history(one: Retry, other: Retry) -> bool:
+    """Whether the tasks of two retries can be in one placement."""
+    return replace(one, index=other.index, stop=other.stop, due_at_ms=other.due_at_ms) == other
 
 
 # ---- the end of tasks. Each function removes the tasks in `bits`, a subset of `left`, from the placement.
@@ -532,7 +569,9 @@ def _returned(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -
     """Make tasks wait again that an executor returned or killed on request, which is no failure. In a closed group
     they are canceled."""
     group, bits = _remove_tasks(draft, placement, bits)
-    _log_attempts(draft, placement, bits, event.kind, again=not group.closed)
+    _log_attempts(draft, placement, bits, event.kind, event.error, again=not group.closed)
+    if event.exit_code == RUN_ALONE:
+        placement = replace(placement, is_alone=True)
     if not group.closed:
         job = draft.job(placement.uid)
         assert job is not None, f"placement {placement.id} has no job"
@@ -556,7 +595,7 @@ def _add_retries(
 ) -> None:
     for start, stop in runs(bits, placement.start):
         draft.retries[placement.uid, placement.group, start] = Retry(
-            start, placement.attempt + 1, due_at_ms, failures, lost_on, stop
+            start, placement.attempt + 1, due_at_ms, failures, lost_on, stop, placement.is_alone
         )
 
 

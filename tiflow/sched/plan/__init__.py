@@ -9,6 +9,7 @@ weight (`shares`), and uses these modules:
 - `locality` prefers the executors that already have the data of a task.
 - `lost_tasks` keeps tasks away from the executors on which they were lost.
 - `limit_queues` orders the tasks that wait for limits, and `limited_tasks` places those that may start.
+- `shared_workers` chooses the processes that async calls share.
 - `parking` remembers why a job cannot get a slot, and `budget` limits the time that one plan spends on such jobs.
 
 The other modules answer related questions:

@@ -104,14 +104,18 @@ class Demand:
             self.spread = workers.setdefault(kind, Spread(state, {}))
         else:
             self.spread = Spread(state, state.tasks_per_executor(group.uid, group.name) if self.tracks_tasks else {})
+        self.is_alone = False  #: see `Retry.is_alone`
         self.avoided: tuple[str, ...] = ()  #: uids of executors that get no tasks
         #: uids of executors with a suspect; None: the tasks of this demand are not suspects
         self.suspects: dict[str, None] | None = None
 
-    def for_lost_tasks(self, avoided: tuple[str, ...], suspects: dict[str, None] | None) -> "Demand":
+    def for_lost_tasks(
+        self, avoided: tuple[str, ...], suspects: dict[str, None] | None, *, is_alone: bool
+    ) -> "Demand":
         """Return the demand of the lost tasks of the group, see `lost`. It shares the task counts with this one."""
         demand = copy(self)
         demand.tracks_tasks, demand.avoided, demand.suspects = True, self.avoided + avoided, suspects
+        demand.is_alone = is_alone
         return demand
 
     def allowed_on(self, executor: Executor, most: int = UNLIMITED) -> int:
@@ -143,23 +147,36 @@ def rooms(state: State, targets: Mapping[str, int], ending: Mapping[str, int]) -
 
 
 def allowed_depth(state: State, depth: Depth) -> Depth:
-    """Return `depth` with 0 for framework jobs, because their members run for a long time, and for groups with
-    limits, which must start at once."""
-    limited = state.limit_index.groups
-    if not (state.framework or limited):
+    """Return `depth` with 0 for framework jobs, because their members run for a long time, for groups with limits,
+    which must start at once, and for calls that share a process, because they take the room in that process."""
+    limited, joiners = state.limit_index.groups, state.joiner_keys
+    if not (state.framework or limited or joiners):
         return depth
-    return lambda uid, group: 0 if uid in state.framework or (uid, group) in limited else depth(uid, group)
+
+    def allowed(uid: int, group: str) -> int:
+        if uid in state.framework or (uid, group) in limited or (uid, group) in joiners:
+            return 0
+        return depth(uid, group)
+
+    return allowed
 
 
 def hold_slots(state: State, rooms: Iterable[Room], depth: Depth) -> None:
     """Let running tasks without backlog hold their slots, see `Room.hold`. O(running jobs + their groups + placements
     of such tasks)."""
     by_uid = {room.executor.uid: room for room in rooms}
+    for executor, workers in state.workers.items():
+        if executor in by_uid:
+            by_uid[executor].hold(sum(worker.slots for worker in workers.values()))
     groups = state.groups
     for uid, ids in state.of_job.items():
         long_running = [name for name in state.group_names[uid] if groups[uid, name].running and not depth(uid, name)]
         for placement in (state.placements[id] for id in ids) if long_running else ():
-            if placement.group in long_running and (room := by_uid.get(placement.executor)) is not None:
+            if (
+                placement.group in long_running
+                and not placement.worker
+                and (room := by_uid.get(placement.executor)) is not None
+            ):
                 room.hold((placement.left & ~placement.blocked).bit_count())
 
 

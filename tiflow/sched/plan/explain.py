@@ -167,6 +167,8 @@ def with_job(state: State, command: SubmitJob) -> State:
         "failures",
         "tasks_running",
         "tasks_blocked",
+        "tasks_sharing",
+        "workers",
         "loads",
         "projects",
         "usage",
@@ -282,7 +284,7 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
     project = state.project(job.spec.project)
     if text := why_stopped(state, project.name) or why_held_back(state, job):
         return _Obstacle("room", text, "room")
-    if 0 < project.slots_max <= state.usage_of(project.name).running:
+    if 0 < project.slots_max <= state.usage_of(project.name).slots:
         text = f"project {project.name} has reached its quota of {project.slots_max} slots"
         return _Obstacle("quota", text, f"project quota ({project.slots_max} slots)")
     if (group.uid, group.name) in state.limit_index.queued:

@@ -4,6 +4,7 @@ without running. `limit_queues` says which of them are next."""
 from collections.abc import Container, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from itertools import islice
+from math import ceil
 from typing import TypeAlias
 
 from tiflow.sched.apply.access import missing_secret
@@ -12,10 +13,12 @@ from tiflow.sched.plan.candidates import Candidates, Demand
 from tiflow.sched.plan.limit_queues import Head, LimitQueues, Line, Waiting
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
+from tiflow.sched.plan.shared_workers import PlannedWorkers, WorkerShare
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Bucket, Group, Job
 from tiflow.sched.state.quota import why_held_back
+from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import Millis
 
@@ -39,7 +42,9 @@ class LimitedTasks:
         keys: Container[str] | None,
         holders: Holders,
         avoided: Avoided,
+        workers: PlannedWorkers,
     ) -> None:
+        self._workers = workers
         self.places: list[Place] = []
         self._queues = queues
         self._state = state
@@ -54,30 +59,42 @@ class LimitedTasks:
         self._heads: dict[QueueKey, list[tuple[Waiting, int, Line]]] = {}
         self._passed: dict[Line, int] = {}
 
-    def place(self, queue: QueueKey, quota: int, places_max: int) -> int:
-        """Place up to `quota` tasks of a priority and a project, the oldest first. Return their number."""
+    def place(self, queue: QueueKey, quota: int, places_max: int, *, is_joining: bool = False) -> int:
+        """Fill up to `quota` slots with tasks of a priority and a project, the oldest first. Return their number."""
         heads, placed = self._heads_of(queue), 0
         places_max += len(self.places)
-        while heads and placed < quota and len(self.places) < places_max:
+        while heads and (placed < quota or is_joining) and len(self.places) < places_max:
             listed, number, line = heappop(heads)
             head = self._queues.head(line)
             if head is None:
                 continue
             if head.tasks == listed:
-                count = self._place(head, quota - placed)
-                placed += count
+                count, slots = self._place(head, quota - placed)
+                placed += slots
+                if is_joining and not count:
+                    continue
                 if not count and not self._pass_over(head):
                     continue
             heappush(heads, (head.tasks, number, line))
         return placed
 
-    def slot_demands(self, queue: QueueKey, most: int) -> Iterator[tuple[Demand, int]]:
-        """Yield the demands of the tasks that lack only a slot, each with about their number, at most `most`."""
+    def join(self, queue: QueueKey, places_max: int) -> None:
+        """Place the calls that can join a shared process, and so need no slot."""
+        self.place(queue, 0, places_max, is_joining=True)
+        del self._heads[queue]  # the other lines were dropped from it
+
+    def first_tasks(self, queue: QueueKey) -> Iterator[tuple[Job, Group, Demand, int]]:
+        """Yield the groups whose tasks lack only a slot, each with about the number of these tasks."""
         for line in self._lines_of(queue):
             if head := self._queues.head(line):
                 count = max(len(line.lanes), len(head.lane.tasks), head.tasks.stop - head.tasks.start)
                 room = self._queues.grants.room_in_all(line.shared or line.buckets(head.lane))
-                yield self._demand_of(head), min(count, room, most)
+                yield *self._job_and_group(head), self._demand_of(head), min(count, room)
+
+    def slot_demands(self, queue: QueueKey, most: int) -> Iterator[tuple[Demand, int]]:
+        """Yield the demands of the tasks that lack only a slot, each with about their number, at most `most`."""
+        for _, _, demand, count in self.first_tasks(queue):
+            yield demand, min(count, most)
 
     def _lines_of(self, queue: QueueKey) -> list[Line]:
         return list(islice(self._queues.open.get(queue, ()), LINES_MAX))
@@ -92,33 +109,54 @@ class LimitedTasks:
             heapify(heads)
         return self._heads[queue]
 
-    def _place(self, head: Head, quota: int) -> int:
-        """Place the first tasks of a head. Return their number."""
+    def _place(self, head: Head, quota: int) -> tuple[int, int]:
+        """Place the first tasks of a head in up to `quota` slots. Return the numbers of tasks and of slots."""
         state, grants, tasks = self._state, self._queues.grants, head.tasks
         job, group = self._job_and_group(head)
         if missing_secret(state, job, group, self._keys) or why_held_back(state, job):
-            return 0
+            return 0, 0
         if recomputed_input(job, group, state.groups):
-            return 0
+            return 0, 0
         buckets = head.line.buckets(head.lane)
-        count = min(quota, tasks.stop - tasks.start, grants.room_in_all(buckets), state.bounds.placement_tasks_max)
+        count = min(tasks.stop - tasks.start, grants.room_in_all(buckets), state.bounds.placement_tasks_max)
         attempt = head.retry.attempt if head.retry is not None else 1
         start = tasks.start
-        for executor, share in self._allocate(head, buckets, count):
-            place = Place(job.uid, group.name, start, start + share, attempt, executor.uid, executor.incarnation)
+        shares, slots = self._shares(head, buckets, count, quota)
+        for executor, share, worker in shares:
+            place = Place(
+                job.uid, group.name, start, start + share, attempt, executor.uid, executor.incarnation, worker
+            )
             self.places.append(place)
             start += share
         if start > tasks.start:
             grants.take(buckets, start - tasks.start)
             self._queues.remove(head, start - tasks.start)
-        return start - tasks.start
+        return start - tasks.start, slots
+
+    def _shares(self, head: Head, buckets: list[Bucket], count: int, quota: int) -> tuple[list[WorkerShare], int]:
+        """Distribute up to `count` tasks over up to `quota` slots. Also return the number of these slots."""
+        job, group = self._job_and_group(head)
+        spec, demand = self._state.spec_of(group), self._demand_of(head)
+        size = spec.calls_per_worker
+        if size == 1 or demand.is_alone:
+            own = self._allocate(head, buckets, min(count, quota))
+            return [WorkerShare(executor, tasks, "") for executor, tasks in own], sum(tasks for _, tasks in own)
+        key = sharing_key(job, spec)
+        shares = self._workers.join(key, size, demand, count)
+        left = count - sum(share.calls for share in shares)
+        opened = 0
+        for executor, slots in self._allocate(head, buckets, min(ceil(left / size), quota)):
+            for _ in range(slots):
+                shares.append(self._workers.open(key, executor, min(size, left - opened * size)))
+                opened += 1
+        return shares, opened
 
     def _allocate(self, head: Head, buckets: list[Bucket], count: int) -> list[Share]:
         """Allocate slots. Calls that run one at a time return to the executor of the last one, whose worker process
         is warm and may have loaded a model. Otherwise tasks prefer the executors that have their data."""
         job, group = self._job_and_group(head)
         demand, warm = self._demand_of(head), self._queues.warm
-        if not self._candidates.fits(demand):
+        if not count or not self._candidates.fits(demand):
             return []
         serial = self._serial_bucket(buckets)
         found: list[Preference] = []
@@ -160,7 +198,7 @@ class LimitedTasks:
             demand = self._demands[key] = Demand(self._state, job, group, 0, {}, long_running=True)
             if uids := self._avoided.get(key, ()) + self._avoided.get(job.spec.project, ()):
                 demand.tracks_tasks, demand.avoided = True, uids
-        if head.retry is not None and head.retry.apart(self._now_ms):
+        if head.retry is not None and (head.retry.is_alone or head.retry.apart(self._now_ms)):
             return self._lost.demand_of(head.retry, demand)
         return demand
 

@@ -5,6 +5,8 @@ and a task that was lost more than once (a suspect) on one without other suspect
 probably the cause; the tasks that ran beside it succeed elsewhere.
 
 Both rules are preferences. If there is no other executor, or after APART_MS, a lost task is placed like any other.
+
+Calls that must not share a process again (`Retry.is_alone`) are also planned here, apart from their group.
 """
 
 from collections.abc import Callable, Iterator
@@ -30,19 +32,26 @@ class LostTasks:
 
     def of(self, group: Group, demand: Demand) -> Iterator[tuple[Demand, list[Retry]]]:
         """Yield the due retries of a group that must be placed apart, and the demand that replaces `demand`."""
-        found: dict[tuple[str, ...], list[Retry]] = {}
+        found: dict[tuple[tuple[str, ...], bool], list[Retry]] = {}
         key = (group.uid, group.name)
         for index in self._state.lost.get(key, ()):
             retry = self._state.retries[key][index]
-            if retry.due_at_ms <= self._now_ms and retry.apart(self._now_ms):
-                found.setdefault(retry.lost_on, []).append(retry)
+            if retry.due_at_ms > self._now_ms:
+                continue
+            if retry.apart(self._now_ms):
+                found.setdefault((retry.lost_on, retry.is_alone or retry.suspect), []).append(retry)
+            elif retry.is_alone:
+                found.setdefault(((), True), []).append(retry)
         for retries in found.values():
             yield self.demand_of(retries[0], demand), retries
 
     def demand_of(self, retry: Retry, demand: Demand) -> Demand:
-        """Return the demand of lost tasks, given that of their group."""
+        """Return the demand of tasks with `Retry.has_own_rules`, given that of their group."""
+        if not retry.apart(self._now_ms):
+            return demand.for_lost_tasks((), None, is_alone=retry.is_alone)
         avoided = retry.lost_on if self._has_another(demand.constraint, retry.lost_on) else ()
-        return demand.for_lost_tasks(avoided, self._with_suspects if retry.suspect else None)
+        suspects = self._with_suspects if retry.suspect else None
+        return demand.for_lost_tasks(avoided, suspects, is_alone=retry.is_alone or retry.suspect)
 
     @cached_property
     def _with_suspects(self) -> dict[str, None]:

@@ -16,6 +16,8 @@ lower priority; their slots become free after about 100 ms. No backlog is placed
 
 Tasks with limits are not in the queues of jobs; see `limited_tasks`. Those that their limits allow to start share the
 slots of their priority and project evenly with all other tasks.
+
+Before all of this, async calls join the shared processes that have room, which needs no slot; see `shared_workers`.
 """
 
 from bisect import bisect_right
@@ -23,6 +25,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from functools import partial
 from heapq import heappop, heappush
 from itertools import accumulate, islice
+from math import ceil
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -30,7 +33,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.apply.access import missing_secret
 from tiflow.sched.apply.dependencies import recomputed_input
-from tiflow.sched.apply.tasks import fresh_runs
+from tiflow.sched.apply.tasks import fresh_runs, has_same_history
 from tiflow.sched.plan.budget import EVALUATIONS_MAX, PARKED_PER_EVALUATION, STEPS_MAX, Scan, ScanBudget
 from tiflow.sched.plan.candidates import (
     Candidates,
@@ -46,18 +49,21 @@ from tiflow.sched.plan.limited_tasks import Avoided, LimitedTasks
 from tiflow.sched.plan.locality import Holders, Preference, Share, allocate_near, no_holders, preferences
 from tiflow.sched.plan.lost_tasks import LostTasks
 from tiflow.sched.plan.parking import PlanParking, rotated
+from tiflow.sched.plan.shared_workers import PlannedWorkers, Rival, WorkerShare
 from tiflow.sched.plan.shares import fair_shares
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Executor, Group, Job, Retry, group_spec
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.room import UNLIMITED
+from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import GroupSpec, Millis
 
 PLACES_MAX = 100  #: approximate number of places per plan; planning and applying them takes up to 4 ms each
 SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers for backlogs
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
+RIVALS_SCAN_MAX = 2_000  #: jobs of a queue among which a plan looks for those that shared processes keep waiting
 NOTHING_ENDS: Mapping[str, int] = {}
 
 
@@ -102,6 +108,7 @@ def plan(
     planner = _Planner(state, now_ms, targets, budget, depth, scans, ending, keys, holders, avoided or {})
     if with_limits:
         planner.add_limited_tasks()
+    planner.fill_workers()
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
@@ -128,6 +135,8 @@ def first_places(
         demand = Demand(state, job, group, 0, {}, long_running=True)
         if group.held or not group.count or group_spec(job, group).limits or not candidates.fits(demand):
             continue
+        if group_spec(job, group).calls_per_worker > 1:
+            continue  # a plan chooses their processes
         runs = _Runs(iter([(0, group.count, 1)]))
         count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
@@ -165,8 +174,9 @@ class _Planner:
         self._candidates = Candidates(self._rooms, steps)
         self._parking = PlanParking(self._scans.parking, state, now_ms, keys, self._rooms, steps)
         self._lost = LostTasks(state, now_ms, self._candidates.has_another)
+        self._workers = PlannedWorkers(state, self._rooms)
         self._limited = LimitedTasks(
-            self._scans.limits, state, now_ms, self._candidates, self._lost, keys, holders, avoided
+            self._scans.limits, state, now_ms, self._candidates, self._lost, keys, holders, avoided, self._workers
         )
         self._any_failed_evaluation = False  #: whether an evaluation has led to no placement
         self._left = budget
@@ -181,6 +191,92 @@ class _Planner:
 
     def add_limited_tasks(self) -> None:
         self._scans.limits.update(self._state, self._now_ms)
+
+    def fill_workers(self) -> None:
+        """Let waiting calls join the shared processes that run already."""
+        joiners = self._state.joiners
+        if not self._state.workers:
+            return
+        limited = sorted(self._scans.limits.open, reverse=True)
+        if not (limited or any(self._workers.slots(key) for _, key in joiners)):
+            return
+        if rivals := [*self._limited_rivals(limited), *self._rivals()]:
+            self._workers.make_way(rivals, self._slots)
+        for queue in limited:
+            self._limited.join(queue, PLACES_MAX)
+        for priority, key in sorted(joiners, reverse=True):
+            if self._workers.slots(key):
+                self._join(key, joiners[priority, key])
+
+    def _join(self, key: str, groups: dict[GroupKey, None]) -> None:
+        """Give even shares of the room in the processes to the oldest groups. The newest groups also get a turn,
+        because the oldest ones may all wait for something else."""
+        size = self._state.spec_of(self._state.groups[next(iter(groups))]).calls_per_worker
+        uids = list(dict.fromkeys(uid for uid, _ in islice(groups, SOME_JOBS)))
+        if len(groups) <= SOME_JOBS:
+            first = _varying_number(self._state, len(uids))
+            uids = uids[first:] + uids[:first]
+        else:
+            uids += [uid for uid, _ in islice(reversed(groups), SOME_JOBS)]
+        for share in (max(1, self._workers.room(key, size) // len(uids)), UNLIMITED):
+            for uid in uids:
+                if self._size.full or not self._workers.room(key, size):
+                    return
+                self._tasks_of(uid).join(key, share)
+
+    def _rivals(self) -> Iterator[Rival]:
+        """Yield the calls of each sharing key, and some of the other jobs that wait."""
+        state, keys = self._state, set()
+        for priority, key in sorted(state.joiners, reverse=True):
+            if key not in keys:
+                keys.add(key)
+                groups = state.joiners[priority, key]
+                yield self._rival(self._tasks_of(next(iter(groups))[0]), key, len(groups) - 1)
+        for projects in state.queues.values():
+            for queue in projects.values():
+                uids = filter(self._needs_own_slot, islice(queue, RIVALS_SCAN_MAX))
+                rivals = (self._rival(self._tasks_of(uid), "", 0) for uid in islice(uids, SOME_JOBS))
+                yield from (rival for rival in rivals if rival.wanted)
+
+    def _limited_rivals(self, queues: list[QueueKey]) -> Iterator[Rival]:
+        for priority, project in queues:
+            for job, group, demand, count in self._limited.first_tasks((priority, project)):
+                spec = group_spec(job, group)
+                key, slots, size = "", _slots_of(job, group), 1
+                if spec.calls_per_worker > 1 and not demand.is_alone:
+                    key, size = sharing_key(job, spec), spec.calls_per_worker
+                    slots = self._workers.slots(key)
+                wanted = max(0, ceil((count - self._workers.room(key, size)) / size))
+                suitable = self._without_free_slot(demand.constraint, project)
+                yield Rival(key, priority, project, slots, wanted, suitable, not self._quota(project))
+
+    def _without_free_slot(self, constraint: Constraint, project: str) -> frozenset[str]:
+        """Return the uids of the executors that suit tasks; none if one of them has a slot for these tasks."""
+        suitable = self._candidates.suitable(constraint.selectors, constraint.needs)
+        free = (room for room in self._rooms if room.slots and room.executor.uid in suitable)
+        if self._quota(project) and any(room.takes(constraint.needs) for room in free):
+            return frozenset()
+        return suitable
+
+    def _needs_own_slot(self, uid: int) -> bool:
+        state = self._state
+        keys = ((uid, name) for name in state.waiting[uid])
+        return any(key not in state.joiner_keys or key in state.lost for key in keys)
+
+    def _rival(self, job_tasks: "_JobTasks", key: str, further_calls: int) -> Rival:
+        """Describe the first tasks of a job that have this sharing key, and that no free slot suits."""
+        spec = job_tasks.job.spec
+        slots = self._workers.slots(key) if key else job_tasks.running
+        is_at_quota = not self._quota(spec.project)
+        for tasks in job_tasks.groups_with(key):
+            constraint, size = tasks.demand.constraint, tasks.spec.calls_per_worker if key else 1
+            calls = tasks.placeable(self._slots * size)
+            if not calls:
+                continue
+            wanted = max(0, ceil((calls + further_calls - self._workers.room(key, size)) / size))
+            if suitable := self._without_free_slot(constraint, spec.project):
+                return Rival(key, spec.priority, spec.project, slots, wanted, suitable, is_at_quota)
+        return Rival(key, spec.priority, spec.project, slots, 0, (), is_at_quota)
 
     def fill_slots(self) -> None:
         slots = sum(room.slots for room in self._rooms)
@@ -318,13 +414,14 @@ class _Planner:
                 self._keys,
                 self._holders,
                 self._avoided,
+                self._workers,
             )
         return job_tasks
 
     def _used(self) -> dict[str, float]:
         """Return the approximate number of used slots by project. Tasks of a group with a backlog share slots."""
         state = self._state
-        used: dict[str, float] = {name: usage.running for name, usage in state.usage.items()}
+        used: dict[str, float] = {name: usage.slots for name, usage in state.usage.items()}
         # among many jobs, the backlogs of those without further tasks do not matter: they end within moments
         many = len(state.of_job) > SOME_JOBS_IN_ALL
         for uid in sorted(state.of_job.keys() & state.waiting.keys()) if many else state.of_job:
@@ -392,6 +489,17 @@ class _GroupTasks:
         self.shares: dict[str, tuple[Executor, int]] = {}  #: by executor uid: number of tasks
         self.allocated = 0
         self.demand = demand
+        self.key = ""  #: the sharing key, if the tasks are `_SharedCalls`
+
+    def placeable(self, most: int) -> int:
+        """Return how many more tasks could be placed if the executors had room, at most `most`."""
+        if most <= 0:
+            return 0
+        return self.runs.available(self.allocated + most) - self.allocated
+
+    def places(self, state: State) -> Iterator[Place]:
+        for executor, share in (*self.near, *self.shares.values()):
+            yield from _places(state, self.group, executor, self.runs, share)
 
     def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
         """Allocate room for up to `quota` more tasks. Return their number."""
@@ -423,6 +531,60 @@ class _GroupTasks:
         return self.allocated - before
 
 
+class _SharedCalls(_GroupTasks):
+    """The waiting tasks of a group with `calls_per_worker`. Their quotas count slots, not calls."""
+
+    def __init__(
+        self,
+        spec: GroupSpec,
+        group: Group,
+        demand: Demand,
+        runs: "Iterator[_Run]",
+        size: _Size,
+        workers: PlannedWorkers,
+        key: str,
+    ) -> None:
+        super().__init__(spec, group, demand, runs, 0, size, None)
+        self.key = key
+        self._workers = workers
+        self._joined: list[WorkerShare] = []
+
+    def join(self, most: int) -> int:
+        """Add up to `most` calls to existing processes. Return their number."""
+        size = self.spec.calls_per_worker
+        calls = self.placeable(min(most, self._workers.room(self.key, size)))
+        before = self.allocated
+        for share in self._workers.join(self.key, size, self.demand, calls):
+            self._add(share)
+        return self.allocated - before
+
+    def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
+        """Open up to `quota` processes for the calls that cannot join one. Return the number of these processes."""
+        if backlog:
+            return 0
+        self.join(UNLIMITED)
+        size = self.spec.calls_per_worker
+        calls = self.placeable(quota * size)
+        if not calls or not candidates.fits(self.demand):
+            return 0
+        opened = 0
+        for executor, slots in candidates.allocate(self.demand, ceil(calls / size)):
+            for _ in range(slots):
+                self._add(self._workers.open(self.key, executor, min(size, calls - opened * size)))
+                opened += 1
+        return opened
+
+    def _add(self, share: WorkerShare) -> None:
+        self._joined.append(share)
+        self.allocated += share.calls
+        self._size.pieces += 1
+
+    def places(self, state: State) -> Iterator[Place]:
+        for executor, calls, worker in self._joined:
+            for place in _places(state, self.group, executor, self.runs, calls):
+                yield replace(place, worker=worker)
+
+
 class _JobTasks:
     """The waiting tasks of a job, in the order in which they are placed."""
 
@@ -437,6 +599,7 @@ class _JobTasks:
         keys: Container[str] | None,
         holders: Holders,
         avoided: Avoided,
+        shared_workers: PlannedWorkers,
     ) -> None:
         self.job = job
         self._state = state
@@ -452,12 +615,15 @@ class _JobTasks:
             if avoided and (uids := avoided.get((job.uid, group.name), ()) + avoided.get(job.spec.project, ())):
                 demand.tracks_tasks, demand.avoided = True, uids
             near = partial(preferences, holders, job.spec.project, spec.attachments) if spec.attachments else None
-            for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():
-                self._groups.append(_GroupTasks(spec, group, lost_demand, _merged(retries), group_depth, size, near))
-            self._groups.append(
-                _GroupTasks(spec, group, demand, _waiting_runs(state, group, now_ms), group_depth, size, near)
-            )
-        self._running = sum(group.running - group.blocked for group in state.groups_of(job))
+            parts = [(own, _merged(retries)) for own, retries in lost.of(group, demand)]
+            parts.append((demand, _waiting_runs(state, group, now_ms)))
+            for own, runs in parts:
+                if spec.calls_per_worker > 1 and not own.is_alone:
+                    _, key = state.joiner_keys[job.uid, group.name]
+                    self._groups.append(_SharedCalls(spec, group, own, runs, size, shared_workers, key))
+                else:
+                    self._groups.append(_GroupTasks(spec, group, own, runs, group_depth, size, near))
+        self._running = sum(_slots_of(job, group) for group in state.groups_of(job) if group.running)
         self.depth = max((tasks.depth for tasks in self._groups), default=0)
 
     @property
@@ -477,6 +643,16 @@ class _JobTasks:
             placed += tasks.place(candidates, quota - placed, backlog=backlog)
         return placed
 
+    def groups_with(self, key: str) -> Iterator[_GroupTasks]:
+        """Yield the tasks with a sharing key; for "", those that need a slot each."""
+        return (tasks for tasks in self._groups if tasks.key == key)
+
+    def join(self, key: str, most: int) -> None:
+        """Add up to `most` calls to the existing processes with a sharing key."""
+        for tasks in self._groups:
+            if isinstance(tasks, _SharedCalls) and tasks.key == key:
+                most -= tasks.join(most)
+
     def slot_demands(self) -> Iterator[tuple[Demand, int]]:
         """Yield the demands of groups that cannot use a backlog, and how many of their tasks wait for a slot."""
         for tasks in self._groups:
@@ -485,8 +661,12 @@ class _JobTasks:
 
     def places(self) -> Iterator[Place]:
         for tasks in self._groups:
-            for executor, share in (*tasks.near, *tasks.shares.values()):
-                yield from _places(self._state, tasks.group, executor, tasks.runs, share)
+            yield from tasks.places(self._state)
+
+
+def _slots_of(job: Job, group: Group) -> int:
+    """Return about how many slots the running tasks of a group take."""
+    return ceil((group.running - group.blocked) / group_spec(job, group).calls_per_worker)
 
 
 def _places(state: State, group: Group, executor: Executor, runs: "_Runs", count: int) -> Iterator[Place]:
@@ -540,7 +720,8 @@ _Run: TypeAlias = tuple[int, int, int]  #: start, stop, attempt
 
 def _waiting_runs(state: State, group: Group, now_ms: Millis) -> Iterator[_Run]:
     """Yield the due retries, except those in `LostTasks`, and then the tasks that were never placed."""
-    yield from _merged(retry for retry in _due(state, (group.uid, group.name), now_ms) if not retry.apart(now_ms))
+    due = _due(state, (group.uid, group.name), now_ms)
+    yield from _merged(retry for retry in due if not (retry.is_alone or retry.apart(now_ms)))
     if group.fresh:
         for start, stop in fresh_runs(state, group):
             yield start, stop, 1
@@ -552,7 +733,7 @@ def _merged(retries: Iterable[Retry]) -> Iterator[_Run]:
     stop = 0
     for retry in retries:
         if pending is not None:
-            if stop == retry.index and _same_history(pending, retry):
+            if stop == retry.index and has_same_history(pending, retry):
                 stop = retry.stop
                 continue
             yield pending.index, stop, pending.attempt
@@ -579,10 +760,6 @@ def _due(state: State, key: GroupKey, now_ms: Millis) -> Iterator[Retry]:
         if row is not None and row.due_at_ms == due_at_ms and index not in seen:
             seen.add(index)
             yield row
-
-
-def _same_history(one: Retry, other: Retry) -> bool:
-    return (one.attempt, one.failures, one.lost_on) == (other.attempt, other.failures, other.lost_on)
 
 
 def _position(group: Group) -> int:

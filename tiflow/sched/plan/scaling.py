@@ -6,7 +6,7 @@ needs only the sum of the shares of its running tasks: the surplus executors dra
 """
 
 from bisect import bisect_left
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from itertools import chain
 from math import ceil
@@ -16,7 +16,7 @@ from tiflow.sched.plan.candidates import kind_of
 from tiflow.sched.plan.limit_queues import startable
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.grants import Grants
-from tiflow.sched.state.model import Executor, Group, Job
+from tiflow.sched.state.model import Executor, Group, Job, Placement
 from tiflow.sched.state.quota import free_slots, too_many_stalled
 from tiflow.sched.state.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
@@ -40,7 +40,7 @@ class _Tally:
 
     def __init__(self, group: ExecutorGroup) -> None:
         self.group = group
-        self.waiting = 0
+        self.waiting = 0.0  #: in slots; a call that can share a process needs a part of one
         self.waiting_share = 0.0
         self.apart = 0  #: new executors that `max-per-executor` requires for the waiting tasks
         self.shares: dict[str, float] = {}  #: of the running tasks, by executor uid
@@ -65,7 +65,7 @@ class Demands:
         self._now_ms = state.now_ms + max(0, wall_ms - state.wall_ms)  # an idle log has an old time
         self._tallies = {group.name: _Tally(group) for group in groups}
         self._chosen: dict[_Requirements, _Tally | None] = {}
-        self._counted: Counter[str] = Counter()  #: waiting tasks by project
+        self._counted = defaultdict[str, float](float)  #: slots that waiting tasks need, by project
         self._grants = Grants(state, self._now_ms)
 
     def jobs(self) -> list[int]:
@@ -88,9 +88,9 @@ class Demands:
             if not spec.limits and (tally := self._choose(spec)) is not None:  # executors do not lift a limit
                 self._count(tally, job, spec, jobs * spec.count)
 
-    def _count(self, tally: _Tally, job: Job, spec: GroupSpec, tasks: int) -> int:
-        """Count waiting tasks as far as the quota of their project allows them to run, and return their number."""
-        count = min(tasks, self._quota(job.spec.project))
+    def _count(self, tally: _Tally, job: Job, spec: GroupSpec, tasks: int) -> float:
+        """Count waiting tasks as far as the quota of their project allows them to run, and return their slots."""
+        count = min(tasks / spec.calls_per_worker, self._quota(job.spec.project))
         self._counted[job.spec.project] += count
         tally.waiting += count
         tally.waiting_share += count / _fit(tally.group, spec)
@@ -107,7 +107,9 @@ class Demands:
             executors = [state.executors[uid] for uid in members.get(name, ())]
             used = sum(min(state.active(one.uid), one.slots) for one in executors)
             wanted = tally.wanted(one.uid for one in executors if one.name in state.drains or one.uid in unhealthy)
-            loads[name] = GroupLoad(len(executors), used, tally.waiting, max(wanted, int(tally in listing)))
+            loads[name] = GroupLoad(
+                len(executors), used, _round_up(tally.waiting), max(wanted, int(tally in listing))
+            )
         return loads
 
     def _listing(self) -> set[_Tally | None]:
@@ -126,14 +128,14 @@ class Demands:
             spec = state.spec_of(state.groups[job.uid, placement.group])
             fit = max(1, min(_fit(executor, spec), spec.placement.max_per_executor or UNLIMITED))
             share = tally.shares.get(placement.executor, 0.0)
-            tally.shares[placement.executor] = share + placement.left.bit_count() / fit
+            tally.shares[placement.executor] = share + _slots_of(state, placement) / fit
             if job.spec.framework and fit < executor.slots:
                 # A drain moves this worker at once. It might fit nowhere, and the group would grow again.
                 tally.can_shrink = False
 
     def _add_waiting(self, job: Job) -> None:
         state = self._state
-        apart: Counter[tuple[str, str]] = Counter()
+        apart = defaultdict[tuple[str, str], float](float)
         for name in state.queued_groups(job.uid):
             group = state.groups[job.uid, name]
             spec, due = state.spec_of(group), state.due.get((job.uid, name))
@@ -152,7 +154,7 @@ class Demands:
             return group.waiting
         return startable(self._state, group, self._grants, self._now_ms + RETRY_LEAD_MS)[0]
 
-    def _quota(self, project: str) -> int:
+    def _quota(self, project: str) -> float:
         if too_many_stalled(self._state, project, self._state.bounds.stalled_max):
             return 0
         return max(0, free_slots(self._state, project) - self._counted[project])
@@ -164,6 +166,13 @@ class Demands:
             suitable = (tally for tally in self._tallies.values() if _suits(tally.group, spec))
             self._chosen[key] = min(suitable, key=lambda tally: _rank(tally.group, spec), default=None)
         return self._chosen[key]
+
+
+def _slots_of(state: State, placement: Placement) -> float:
+    """Return the slots that a placement takes. The calls of a shared worker divide its slot."""
+    if placement.worker:
+        return placement.left.bit_count() / state.workers[placement.executor][placement.worker].calls
+    return placement.left.bit_count()
 
 
 def _fit(executor: Executor | ExecutorGroup, spec: GroupSpec) -> int:

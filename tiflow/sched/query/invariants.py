@@ -25,10 +25,10 @@ from tiflow.sched.state.model import (
     job_state,
 )
 from tiflow.sched.state.result_table import size_of, unpack
-from tiflow.sched.state.room import blocked_max, room_max
+from tiflow.sched.state.room import blocked_max, blocked_processes, room_max
 from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.spec.apps import deployed_work, schedule_name
-from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.model import CALLS_PER_WORKER_MAX, MASTER_GROUP
 from tiflow.spec.steps import ANY
 
 _encode = msgpack.Encoder().encode
@@ -187,6 +187,10 @@ def _check_placement(state: State, placement: Placement) -> None:
     assert updated or deployed_work(job.spec) or policy.allows_retry(placement.failures), placement
     assert len(set(placement.lost_on)) < state.bounds.lost_executors_max, placement
     assert placement.attempt > placement.failures + len(placement.lost_on), placement
+    if placement.worker:
+        assert not placement.is_alone, placement
+        worker = state.workers[placement.executor][placement.worker]
+        assert placement.left.bit_count() <= worker.calls <= CALLS_PER_WORKER_MAX, placement
     executor = state.executors[placement.executor]
     assert executor.alive, placement
     assert executor.incarnation == placement.incarnation, placement
@@ -195,8 +199,12 @@ def _check_placement(state: State, placement: Placement) -> None:
 def _check_executor(state: State, executor: Executor) -> None:
     assert executor.incarnation <= executor.mod_revision <= state.revision, executor
     # when blocked tasks continue, an executor may have too many running tasks for a while
-    assert state.tasks_blocked.get(executor.uid, 0) <= blocked_max(state, executor), executor
-    assert state.running(executor.uid) <= room_max(state, executor) + blocked_max(state, executor), executor
+    assert blocked_processes(state, executor.uid) <= blocked_max(state, executor), executor
+    rows = list(state.placements_on(executor.uid))
+    alone = sum((row.left & ~row.blocked).bit_count() for row in rows if not row.worker)
+    busy_workers = {row.worker for row in rows if row.worker and row.left != row.blocked}
+    assert state.active(executor.uid) == alone + len(busy_workers), executor
+    assert state.active(executor.uid) <= room_max(state, executor) + blocked_max(state, executor), executor
     assert not executor.alive or state.names[executor.name] == executor.uid, executor
 
 
@@ -321,6 +329,10 @@ def _check_indexes(state: State) -> None:
         "of_job",
         "tasks_running",
         "tasks_blocked",
+        "tasks_sharing",
+        "workers",
+        "joiners",
+        "joiner_keys",
         "loads",
         "constrained",
         "waiting",

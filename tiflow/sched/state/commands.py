@@ -141,6 +141,7 @@ class Place(Record, frozen=True):
     attempt: int
     executor: str
     incarnation: int
+    worker: str = ""  #: see `Placement.worker`
 
 
 class PlaceTasks(Record, frozen=True, tag=6):

@@ -49,6 +49,7 @@ from tiflow.sched.state.model import (
     job_state,
 )
 from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
+from tiflow.sched.state.shared_workers import SharedWorker, sharing_key
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
 from tiflow.spec.calls import app_key, name_and_version
@@ -509,10 +510,35 @@ class State(Tables):
             self.tasks_blocked[executor] = self.tasks_blocked.get(executor, 0) + blocked
             if not self.tasks_blocked[executor]:
                 del self.tasks_blocked[executor]
-        change -= blocked
-        if not change or not (placement.spec or (placement.uid, placement.group) in self.constrained):
-            return
-        resources = self.placed_spec(placement).resources
+        if placement.worker:
+            self._count_calls(placement, change, blocked)
+        elif change != blocked and (placement.spec or (placement.uid, placement.group) in self.constrained):
+            resources = self.placed_spec(placement).resources
+            self._add_load(executor, resources, change - blocked)
+
+    def _count_calls(self, placement: Placement, change: int, blocked: int) -> None:
+        """Change the numbers of calls of a shared worker. The worker has the slot and the load, not its calls."""
+        executor = placement.executor
+        workers = self.workers.setdefault(executor, {})
+        if placement.worker not in workers:
+            spec = self.placed_spec(placement)
+            workers[placement.worker] = SharedWorker(spec.resources)
+        worker = workers[placement.worker]
+        slots_before = worker.slots
+        worker.calls += change
+        worker.blocked += blocked
+        more_slots = worker.slots - slots_before
+        if more_slots:
+            self._add_load(executor, worker.resources, more_slots)
+        more_sharing = change - blocked - more_slots
+        self._account(self._project_of(placement.uid)).sharing += more_sharing
+        self.tasks_sharing[executor] = self.tasks_sharing.get(executor, 0) + more_sharing
+        if not self.tasks_sharing[executor]:
+            del self.tasks_sharing[executor]
+        if not worker.calls:
+            _remove(self.workers, executor, placement.worker)
+
+    def _add_load(self, executor: str, resources: dict[str, int], change: int) -> None:
         loads = self.loads.setdefault(executor, {})
         for name, amount in resources.items():
             load = loads.setdefault(name, {})
@@ -531,7 +557,7 @@ class State(Tables):
                 if key in self.retry_order:
                     insort(self.retry_order[key], index)
             self.retries[key][index] = retry
-            if retry.lost_on:
+            if retry.has_own_rules:
                 self.lost.setdefault(key, {})[index] = None
             heappush(self.due.setdefault(key, []), (retry.due_at_ms, index))
             self._set_alarm(retry.due_at_ms)
@@ -542,7 +568,7 @@ class State(Tables):
         self._charge_job(key[0], -quota.ROW_BYTES)
         if key in self.retry_order:
             del self.retry_order[key][bisect_left(self.retry_order[key], index)]
-        if rows.pop(index).lost_on:
+        if rows.pop(index).has_own_rules:
             _remove(self.lost, key, index)
         if not rows:
             del self.retries[key], self.due[key]
@@ -609,6 +635,7 @@ class State(Tables):
         if waits and group.steps:  # its tasks may all wait for other steps
             waits = (group.uid, group.name) in self.retries
         waits = self._update_limit_queue(group, waits=waits)
+        self._index_joiner(group, waits=waits)
         if waits == (names is not None and group.name in names):
             return
         spec = self.jobs[self.job_ids[group.uid]].spec
@@ -644,6 +671,19 @@ class State(Tables):
         elif key not in self.retry_order:
             self.retry_order[key] = sorted(self.retries.get(key, ()))
         return waits and not needs_limits
+
+    def _index_joiner(self, group: Group, *, waits: bool) -> None:
+        key, new = (group.uid, group.name), None
+        if waits and (spec := self.spec_of(group)).calls_per_worker > 1:
+            job = self.jobs[self.job_ids[group.uid]]
+            new = job.spec.priority, sharing_key(job, spec)
+        if new == self.joiner_keys.get(key):
+            return
+        if key in self.joiner_keys:
+            _remove(self.joiners, self.joiner_keys.pop(key), key)
+        if new is not None:
+            self.joiner_keys[key] = new
+            self.joiners.setdefault(new, {})[key] = None
 
     def _note_queue_change(self, uid: int) -> None:
         spec = self.jobs[self.job_ids[uid]].spec
@@ -720,7 +760,7 @@ class State(Tables):
             self.limit_index.write_starts(None, starts)
         self.due = {key: _heap(rows) for key, rows in self.retries.items()}
         for key, rows in self.retries.items():
-            if lost := {index: None for index, retry in rows.items() if retry.lost_on}:
+            if lost := {index: None for index, retry in rows.items() if retry.has_own_rules}:
                 self.lost[key] = lost
         for heap in self.due.values():
             for due_at_ms, _ in heap:
@@ -763,6 +803,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
 }
 
 _Key = TypeVar("_Key", int, str, tuple[str, str], GroupKey)
+_Id = TypeVar("_Id")
 
 
 def _trim(table: dict[_Key, Any], is_old: Callable[[Any], bool]) -> None:
@@ -771,7 +812,7 @@ def _trim(table: dict[_Key, Any], is_old: Callable[[Any], bool]) -> None:
         del table[key]
 
 
-def _remove(index: dict[_Key, dict[int, None]], key: _Key, id: int) -> None:
+def _remove(index: dict[_Key, dict[_Id, Any]], key: _Key, id: _Id) -> None:
     ids = index[key]
     del ids[id]
     if not ids:

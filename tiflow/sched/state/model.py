@@ -291,6 +291,9 @@ class Placement(Record, frozen=True):
     buckets: tuple[Bucket, ...] = ()  #: what each of its tasks has acquired from limits
     #: the spec with which the tasks were placed, without items, if the job has moved to another version since then
     spec: GroupSpec | None = None
+    #: name of the process that the tasks share with other calls, see `shared_workers`; "": each task has a slot
+    worker: str = ""
+    is_alone: bool = False  #: see Retry
 
     def has(self, index: int) -> bool:
         """Whether this is one of its tasks, and has not ended."""
@@ -312,6 +315,13 @@ class Retry(Record, frozen=True):
     failures: int = 0  #: number of earlier attempts that failed
     lost_on: tuple[str, ...] = ()  #: uid of the executor of each attempt that was lost or met a fault there
     stop: int = 0
+    #: whether these calls no longer share a process, because they may have crashed or blocked one
+    is_alone: bool = False
+
+    @property
+    def has_own_rules(self) -> bool:
+        """Whether these tasks may be placed differently from the others of their group."""
+        return bool(self.lost_on) or self.is_alone
 
     @property
     def suspect(self) -> bool:

@@ -165,7 +165,7 @@ def free_slots(state: Tables, name: str) -> int:
     if why_stopped(state, name):
         return 0
     slots_max = state.project(name).slots_max
-    return max(0, slots_max - state.usage_of(name).running) if slots_max else UNLIMITED
+    return max(0, slots_max - state.usage_of(name).slots) if slots_max else UNLIMITED
 
 
 # ---- what records count

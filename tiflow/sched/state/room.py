@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from tiflow.sched.state.model import Executor
+from tiflow.sched.state.model import Executor, Placement
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import ExecutorGroup
 
@@ -27,8 +27,21 @@ def room_max(state: Tables, executor: Executor) -> int:
 
 
 def blocked_max(state: Tables, executor: Executor) -> int:
-    """Return how many tasks on an executor can wait for other jobs at the same time."""
+    """Return how many processes on an executor can have tasks that wait for other jobs."""
     return executor.slots + state.bounds.blocked_max
+
+
+def blocked_processes(state: Tables, executor: str) -> int:
+    """Return how many processes on an executor have a blocked task."""
+    workers = state.workers.get(executor, {}).values()
+    return state.tasks_blocked.get(executor, 0) - sum(worker.blocked - 1 for worker in workers if worker.blocked)
+
+
+def more_blocked(state: Tables, placement: Placement, tasks: int) -> int:
+    """Return how `blocked_processes` grows if this many further tasks of a placement are blocked."""
+    if placement.worker:
+        return int(not state.workers[placement.executor][placement.worker].blocked)
+    return tasks
 
 
 def capacity_of(executor: Executor | ExecutorGroup, resource: str) -> int:

@@ -34,6 +34,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.result_table import ResultTable
 from tiflow.sched.state.schema import StateSchema
+from tiflow.sched.state.shared_workers import SharedWorker
 from tiflow.sched.state.sorted_rows import SortedRows
 from tiflow.sched.state.step_table import StepTable
 from tiflow.spec.model import GroupSpec, Millis
@@ -51,10 +52,15 @@ class Usage(Struct):
     waiting: int = 0  #: waiting tasks
     deferred: int = 0  #: those of `waiting` that belong to deferred jobs
     running: int = 0  #: running tasks that are not blocked
+    sharing: int = 0  #: those of `running` that share the slot of another call
     follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
     stalled: int = 0  #: blocked tasks that wait for room for their values
     memory_bytes: int = 0  #: its records in the state, as `quota` counts them
     file_bytes: int = 0  #: the checkpoints in files, of its jobs that are not archived
+
+    @property
+    def slots(self) -> int:
+        return self.running - self.sharing
 
 
 class Summary(Struct):
@@ -179,8 +185,9 @@ class Tables(StateSchema):
         return self.tasks_running.get(executor, 0)
 
     def active(self, executor: str) -> int:
-        """Return how many of these tasks have a slot or wait for one: all except blocked ones."""
-        return self.tasks_running.get(executor, 0) - self.tasks_blocked.get(executor, 0)
+        """Return how many of these tasks have a slot or wait for one. Blocked tasks do not, and the calls of a
+        shared worker count as one."""
+        return self.running(executor) - self.tasks_blocked.get(executor, 0) - self.tasks_sharing.get(executor, 0)
 
     def excluded_ms(self, executor: Executor, now_ms: Millis) -> Millis:
         """Return how long the executor is still excluded from placement because it keeps failing; 0: it is not."""
@@ -283,6 +290,11 @@ class Tables(StateSchema):
         self.of_job: dict[int, dict[int, None]] = {}  #: placement ids by job uid
         self.tasks_running: dict[str, int] = {}  #: number of placed tasks by executor uid
         self.tasks_blocked: dict[str, int] = {}  #: number of these that are blocked
+        self.tasks_sharing: dict[str, int] = {}  #: number of the others that share the slot of another call
+        self.workers: dict[str, dict[str, SharedWorker]] = {}  #: by executor uid and name
+        #: by priority and `sharing_key`: the groups in `waiting` whose calls can join a shared worker
+        self.joiners: dict[tuple[int, str], dict[GroupKey, None]] = {}
+        self.joiner_keys: dict[GroupKey, tuple[int, str]] = {}  #: the reverse of `joiners`
         #: by executor uid and resource: need of a task → number of running, unblocked tasks with this need
         self.loads: dict[str, dict[str, dict[int, int]]] = {}
         self.orphans: set[int] = set()  #: uids of jobs that are not closed, although their parent is
@@ -299,7 +311,7 @@ class Tables(StateSchema):
         self.deadlines = SortedRows(2)  #: (at_ms, job uid)
         self.fires: list[tuple[Millis, str]] = []  #: sorted (next_at_ms, name) of the schedules that wait for a time
         self.due: dict[GroupKey, list[tuple[Millis, int]]] = {}  #: heaps of (due_at_ms, index); some are stale
-        self.lost: dict[GroupKey, dict[int, None]] = {}  #: indexes of the retries with `lost_on`
+        self.lost: dict[GroupKey, dict[int, None]] = {}  #: indexes of the retries with `has_own_rules`
         self.limit_index = LimitIndex()
         #: sorted indexes of the retries of the groups with limits, whose tasks are placed in any order
         self.retry_order: dict[GroupKey, list[int]] = {}

@@ -1,0 +1,170 @@
+"""Async calls that share worker processes (`calls_per_worker`), on a cluster with two slots."""
+
+import asyncio
+import logging
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow.errors import InvalidArgument
+
+pytestmark = pytest.mark.tier(2)
+
+SCRIPT = """
+import asyncio, dataclasses, os, sys, tiflow
+
+@dataclasses.dataclass
+class Price:
+    amount: int
+
+    def taxed(self):
+        return self.amount + TAX
+
+@tiflow.task(calls_per_worker=10)
+async def quote(price, directory):
+    open(f"{directory}/{price.amount}", "w").close()
+    while len(os.listdir(directory)) < 3:
+        await asyncio.sleep(0.01)
+    return TAX, Price(price.taxed()), os.getpid()
+
+with tiflow.connect(sys.argv[1]):
+    futures = []
+    for TAX in (1, 2, 3):
+        futures.append(quote.submit(Price(100 * TAX), sys.argv[2]))
+    pid = futures[0].result()[2]
+    assert tiflow.gather(futures) == [(1, Price(101), pid), (2, Price(202), pid), (3, Price(303), pid)]
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, 1, 2) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def client(cluster):
+    with tiflow.connect(cluster.master_addrs) as client:
+        yield client
+
+
+async def meet(directory, name, count):
+    """Wait until `count` calls have come here."""
+    Path(directory, str(name)).touch()  # noqa: ASYNC240
+    while len(os.listdir(directory)) < count:  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+
+
+@tiflow.task(calls_per_worker=40)
+async def together(number, directory, count):
+    print("before", number)
+    await meet(directory, number, count)
+    logging.info("after %d", number)
+    return os.getpid(), tiflow.current().key, str(number) * 5_000
+
+
+@tiflow.task(calls_per_worker=10, grace=1)
+async def act(what, directory, count):
+    if tiflow.current().attempt == 1:
+        await meet(directory, what, count)
+        if what == "bystander":
+            await asyncio.Event().wait()
+    if what == "crash":
+        os._exit(3)
+    if what == "block":
+        time.sleep(600)  # noqa: ASYNC251
+    if what == "hang":
+        await asyncio.Event().wait()
+    return tiflow.current().attempt
+
+
+@tiflow.task(calls_per_worker=10)
+async def parent(number):
+    return await tiflow.task("math:sqrt").submit(number * number)
+
+
+@tiflow.workflow
+def fan_out(directory):
+    return tiflow.gather(together.map(range(8), directory=directory, count=8))
+
+
+@pytest.mark.parametrize("way", ["map", "start_map", "start", "limited", "steps"])
+def test_calls_wait_side_by_side(way, tmp_path):
+    directory = str(tmp_path)
+    if way == "map":
+        results = tiflow.gather(together.map(range(80), directory=directory, count=80), timeout=100)
+    elif way == "start_map":
+        results = together.start_map(range(80), directory=directory, count=80).result(timeout=100)
+    elif way == "limited":
+        futures = together.options(concurrency=8).map(range(8), directory=directory, count=8)
+        results = tiflow.gather(futures, timeout=100)
+    elif way == "start":
+        results = tiflow.gather([together.start(number, directory, 8) for number in range(8)], timeout=100)
+    else:
+        results = fan_out.start(directory).result(timeout=100)
+
+    pids, keys, values = zip(*results, strict=True)
+    assert list(values) == [str(number) * 5_000 for number in range(len(results))]
+    assert len(set(keys)) == len(results)
+    assert len(set(pids)) == (2 if len(results) == 80 else 1)
+
+
+def test_each_call_has_its_own_log(tmp_path):
+    jobs = [together.start(number, str(tmp_path), 2) for number in range(2)]
+    tiflow.gather(jobs, timeout=100)
+    for number, job in enumerate(jobs):
+        assert b"".join(chunk.data for chunk in job.logs(stream="stdout")) == b"before %d\n" % number
+        assert b"".join(chunk.data for chunk in job.logs(stream="stderr")) == b"INFO:root:after %d\n" % number
+
+
+@pytest.mark.parametrize(("what", "error"), [("crash", "exit code 3"), ("block", "timed out")])
+def test_only_the_culprit_is_charged(what, error, tmp_path):
+    bystander = act.start("bystander", str(tmp_path), 2)
+    eventually(lambda: os.listdir(tmp_path))
+    culprit = act.options(timeout=3).start(what, str(tmp_path), 2)
+
+    with pytest.raises(tiflow.TaskFailed, match=error):
+        culprit.result(timeout=100)
+    assert bystander.result(timeout=100) == 2
+
+
+def test_a_timeout_or_a_cancellation_leaves_the_other_calls_running(tmp_path):
+    neighbor = together.options(calls_per_worker=10).start(0, str(tmp_path), 4)
+    canceled = act.options(grace=100).start("bystander", str(tmp_path), 1)
+    eventually(lambda: len(os.listdir(tmp_path)) == 2)
+    with pytest.raises(tiflow.TaskFailed, match="timed out"):
+        act.options(timeout=2, grace=100).start("hang", str(tmp_path), 1).result(timeout=60)
+    canceled.cancel()
+    with pytest.raises(tiflow.Canceled):
+        canceled.result(timeout=60)
+
+    (tmp_path / "x").touch()
+    (tmp_path / "y").touch()
+    neighbor.result(timeout=60)
+    assert [task.attempt for task in neighbor.tasks()] == [1]
+
+
+def test_calls_can_await_further_tasks():
+    assert tiflow.gather(parent.map(range(12)), timeout=100) == list(range(12))
+
+
+def test_a_call_sees_the_globals_and_classes_that_it_was_submitted_with(cluster, tmp_path):
+    command = [sys.executable, "-c", SCRIPT, cluster.master_addrs, str(tmp_path)]
+    subprocess.run(command, check=True, timeout=100)
+
+
+def test_the_option_is_refused_where_it_cannot_apply(client):
+    with pytest.raises(InvalidArgument, match="calls_per_worker: len is not an async def"):
+        tiflow.task(len, calls_per_worker=2)
+    with pytest.raises(InvalidArgument, match="calls_per_worker = 40: conflicts with isolated"):
+        together.options(isolated=True)
+    with pytest.raises(InvalidArgument, match="calls_per_worker: does not apply to a command"):
+        client.command(["true"], calls_per_worker=2)
+    with pytest.raises(tiflow.TaskFailed, match="not an async def"):
+        tiflow.task("math:sqrt", calls_per_worker=2).start(4).result(timeout=100)

@@ -1,0 +1,19 @@
+"""The environment variables that describe the running task, such as TIFLOW_JOB_ID.
+
+Async calls that share a process (`calls_per_worker`) cannot have them in `os.environ`. Each of those calls has its
+variables in its `contextvars` context instead.
+"""
+
+import os
+from collections.abc import Mapping
+from contextvars import ContextVar
+
+#: The token of such a call while it runs. Other tasks read their token from TIFLOW_TOKEN_FILE.
+CALL_TOKEN = "TIFLOW_CALL_TOKEN"
+
+call_variables: ContextVar[Mapping[str, str] | None] = ContextVar("call_variables", default=None)
+
+
+def task_variables() -> Mapping[str, str]:
+    """Return the variables of the task for which the current thread or coroutine works."""
+    return call_variables.get() or os.environ

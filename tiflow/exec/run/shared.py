@@ -1,0 +1,324 @@
+"""The driver of async calls that share worker processes. `tiflow.exec.worker.shared` is the code at the other end."""
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+import structlog
+from msgspec import msgpack
+
+from tiflow.base.task_variables import CALL_TOKEN
+from tiflow.exec.agent.actions import Action, CallEnd, Perform, Run, call_id
+from tiflow.exec.agent.mask import Mask
+from tiflow.exec.agent.shared import Death
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import logs, persist
+from tiflow.exec.guardian.protocol import ChildEnded
+from tiflow.exec.linux.procs import boot_ns, now
+from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.exec.run.pipes import open_log
+from tiflow.exec.run.step_calls import StepCalls
+from tiflow.exec.run.worker_pool import WorkerPool
+from tiflow.exec.run.worker_process import WorkerProcess, batch_of
+from tiflow.exec.worker import main as worker
+from tiflow.exec.worker import shared_protocol as protocol
+from tiflow.exec.worker.streams import NAMES
+from tiflow.spec.failures import cut
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, Python
+from tiflow.spec.steps import REQUEST_BYTES_MAX
+
+READ_PAUSE_S = 0.004  #: after each read, so that the calls that end meanwhile are reported together
+RECEIVE_BYTES = 1 << 20  #: more than the socket can hold
+MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX + worker.END_BYTES_MAX
+
+_decode = msgpack.Decoder(protocol.ToAgent).decode
+
+log = structlog.get_logger()
+
+
+@dataclass
+class _Call:
+    run: Run
+    index: int
+    files: dict[str, tuple[logs.BoundedLog, Mask]] = field(default_factory=dict)  #: by stream, once it has written
+    request_id: int = 0  #: of its last request to the leader
+
+
+class SharedDriver(Driver[WorkerProcess]):
+    """Takes a process from the pool for the first call of a slot, and returns it after the last one."""
+
+    def __init__(self, context: ExecutorContext, perform: Perform, workers: WorkerPool) -> None:
+        super().__init__(context, perform)
+        self._workers = workers
+        self._channels: dict[int, _Channel] = {}  #: by slot
+
+    def start(self, run: Run) -> list[Action]:
+        if run.slot not in self.busy:
+            process = self.busy[run.slot] = self._workers.take(run.assignment)
+            on_message = partial(self._on_message, run.slot)
+            self._channels[run.slot] = _Channel(self._context, process, self._workers.step_calls, on_message)
+        elif not self._workers.can_run(self.busy[run.slot], run.assignment):
+            calls = [call_id(run.number, index) for index in range(run.start, run.stop)]
+            return self._agent.calls_ended(run.slot, (), now(), refused=calls)
+        own = identity_variables(run)
+        common = self._variables(run) | run.assignment.spec.env
+        common = {name: value for name, value in common.items() if name not in own}
+        self._channels[run.slot].begin(run, common | {"TIFLOW_PROJECT": own["TIFLOW_PROJECT"]}, own)
+        return []
+
+    def cancel(self, slot: int, call: int) -> None:
+        """Cancel the coroutine of a call."""
+        if slot in self._channels:
+            self._channels[slot].send(protocol.Stop(call))
+
+    def signal(self, slot: int, signum: int) -> None:
+        if slot in self.busy:
+            self.busy[slot].stopping = True
+            self._context.guardian.signal(self.busy[slot].token, signum)
+
+    def runs(self) -> list[tuple[WorkerProcess, Run]]:
+        """Return the batches that have unfinished calls, each with its process."""
+        return [(channel.process, run) for channel in self._channels.values() for run in channel.runs()]
+
+    # ---- progress of calls
+
+    def poll(self, *, blocks: bool = False) -> list[Action]:
+        if not blocks:
+            return []
+        return [action for slot in list(self.busy) for action in self._read(slot)]
+
+    def positions(self) -> dict[int, Position]:
+        return {}
+
+    def _on_message(self, slot: int) -> None:
+        self._perform(self._read(slot))
+
+    def _read(self, slot: int, *, has_died: bool = False) -> list[Action]:
+        channel = self._channels[slot]
+        try:
+            channel.read()
+        except ValueError as error:  # a call has written to the socket
+            log.warning("worker_message_damaged", job=channel.process.job_id, error=str(error))
+            self.signal(slot, signal.SIGKILL)
+        ends, refused = channel.take_outcomes()
+        if not channel.calls and not has_died:
+            self._channels.pop(slot).close()
+            self._workers.put_back(self.busy.pop(slot))
+        if not (ends or refused):
+            return []
+        return self._agent.calls_ended(slot, ends, now(), refused=refused, is_closed=has_died)
+
+    # ---- ends of processes
+
+    def owns(self, token: str) -> bool:
+        return any(process.token == token for process in self.busy.values())
+
+    def child_ended(self, end: ChildEnded, kill_reason: str) -> None:
+        slot = next(slot for slot, process in self.busy.items() if process.token == end.token)
+        actions = self._read(slot, has_died=True)  # the calls that it has completed count
+        process, channel = self.busy.pop(slot), self._channels.pop(slot)
+        if kill_reason:
+            death = channel.death(f"worker was {kill_reason}")
+        else:
+            death = channel.death(self._describe_death(end))
+        if not process.stopping:
+            log.warning("worker_died", error=death.error, job=process.job_id, calls=len(channel.calls))
+        for run in channel.runs():
+            self._mark_shared(run)
+        channel.close()
+        self._workers.remove(process)
+        self._perform(actions + self._agent.shared_worker_died(slot, death, now()))
+
+    def fail_running(self, error: str) -> None:
+        for slot, channel in self._channels.items():
+            self._agent.shared_worker_died(slot, channel.death(error), now())
+
+    def forget_all(self) -> None:
+        for channel in self._channels.values():
+            for run in channel.runs():
+                self._mark_shared(run)
+            channel.close()
+        self._channels.clear()
+        self.busy.clear()
+
+
+class _Channel:
+    """The messages and the logs of a process while it has calls. `on_message` is called when `read` has work."""
+
+    def __init__(
+        self, context: ExecutorContext, process: WorkerProcess, step_calls: StepCalls, on_message: Callable[[], None]
+    ) -> None:
+        self.process = process
+        self.calls: dict[int, _Call] = {}  #: by id, oldest first
+        self._context = context
+        self._step_calls = step_calls
+        self._on_message = on_message
+        self._loop = asyncio.get_running_loop()
+        self._received = bytearray()
+        self._unsent = bytearray()
+        self._ends: list[CallEnd] = []
+        self._refused: list[int] = []
+        self._is_damaged = False
+        self._newest = 0  #: number of the newest batch
+        self._token_call = 0  #: the call whose token is in the box, for threads that have no call
+        self._pause: asyncio.TimerHandle | None = None
+        self._loop.add_reader(process.sock, self._on_readable)
+        process.share(self._on_output)
+
+    def begin(self, run: Run, common: dict[str, str], own: dict[str, str]) -> None:
+        """Send a batch. `common` has the variables of the process, and `own` those of the batch."""
+        box = self.process.box
+        self.process.note_job(run.assignment)
+        self._newest = run.number
+        for index in range(run.start, run.stop):
+            self.calls[call_id(run.number, index)] = _Call(run, index)
+        self._renew_token()
+        own = own | {CALL_TOKEN: box.token_of(run)}
+        self.send(protocol.Begin(batch_of(run, common | box.variables), own, boot_ns()))
+
+    def runs(self) -> list[Run]:
+        return list({call.run.number: call.run for call in self.calls.values()}.values())
+
+    def _renew_token(self) -> None:
+        if self.calls and self._token_call not in self.calls:
+            self._token_call = next(reversed(self.calls))
+            self.process.box.write_token(self.calls[self._token_call].run)
+
+    def send(self, message: protocol.ToWorker) -> None:
+        is_sending = bool(self._unsent)
+        self._unsent += protocol.frame(message)
+        if not is_sending:  # in the next round of the event loop, together with further messages
+            self._loop.add_writer(self.process.sock, self._on_writable)
+
+    def _on_writable(self) -> None:
+        try:
+            del self._unsent[: self.process.sock.send(self._unsent)]
+        except BlockingIOError:
+            return
+        except ConnectionError:  # the process has exited; the guardian reports that
+            self._unsent.clear()
+        if not self._unsent:
+            self._loop.remove_writer(self.process.sock)
+
+    def _on_readable(self) -> None:
+        self._loop.remove_reader(self.process.sock)
+        self._pause = self._loop.call_later(READ_PAUSE_S, self._loop.add_reader, self.process.sock, self._on_readable)
+        self._on_message()
+
+    def read(self) -> None:
+        """Handle the available messages. Raises ValueError once, if they are invalid."""
+        with contextlib.suppress(BlockingIOError, ConnectionError):
+            data = self.process.sock.recv(RECEIVE_BYTES)
+            if not self._is_damaged:
+                self._received += data
+        self.process.drain_output()  # the logs must be complete before the end of a call is reported
+        try:
+            for body in protocol.take_frames(self._received):
+                self._handle(_decode(body))
+            if len(self._received) > MESSAGE_BYTES_MAX:
+                raise ValueError(f"a message has more than {MESSAGE_BYTES_MAX} bytes")
+        except ValueError:
+            self._is_damaged = True
+            self._received.clear()
+            raise
+        self._renew_token()
+
+    def take_outcomes(self) -> tuple[list[CallEnd], list[int]]:
+        """Return the calls that have ended, and the ids of those that were refused."""
+        outcomes = self._ends, self._refused
+        self._ends, self._refused = [], []
+        return outcomes
+
+    def _handle(self, message: protocol.ToAgent) -> None:
+        call = self.calls.get(message.call)
+        if call is None:
+            return
+        match message:
+            case protocol.Output():
+                self._log(call, NAMES[message.is_error], message.data)
+            case protocol.Ask():
+                self._ask(call, message)
+            case protocol.Refused():
+                self._refused.append(message.call)
+                del self.calls[message.call]
+            case protocol.Ended():
+                self._ends.append(self._end_of(call, message))
+                self._finish(self.calls.pop(message.call))
+
+    def _ask(self, call: _Call, ask: protocol.Ask) -> None:
+        work = call.run.assignment.spec.work
+        if not (isinstance(work, Python) and work.durable and len(ask.request) <= REQUEST_BYTES_MAX):
+            raise ValueError("only a step can send a request to the leader")
+        self._step_calls.forget(call.request_id)
+        call.request_id = self._step_calls.ask(
+            call.run.assignment.placement,
+            call.index,
+            ask.request,
+            lambda reply: self.send(protocol.Reply(ask.call, reply)),
+        )
+
+    def _end_of(self, call: _Call, ended: protocol.Ended) -> CallEnd:
+        """Move the result of a call out of the box."""
+        spec, box, result = call.run.assignment.spec, self.process.box, ended.end.result
+        if isinstance(result, bytes) and len(result) > RESULT_INLINE_BYTES_MAX and not spec.has_durable_result:
+            raise ValueError(f"a result has {len(result)} bytes")
+        task, placement = persist.task_of(call.run, call.index), call.run.assignment.placement
+        (end,) = persist.store_ends(box.path, task, [ended.end], has_outputs=False, placement=placement)
+        if end.trace:  # a client must not print it, because it may handle the exception
+            self._log(call, "stderr", end.trace.encode(), is_shown=False)
+        return CallEnd(
+            ended.call,
+            end.result,
+            end.run_us,
+            error=end.error and cut(box.explain(end.error, spec.directory)),
+            final=end.final,
+            exception=end.exception,
+            exit_code=end.exit_code,
+            stopped=end.stopped,
+            was_held_up=ended.was_held_up,
+            cpu_us=end.cpu_us,
+            memory_bytes=end.memory_bytes,
+        )
+
+    def _on_output(self, stream: str, data: bytes) -> bool:
+        """Log what was written to a descriptor, if there is only one call that can have written it."""
+        if len(self.calls) != 1:
+            return False
+        self._log(next(iter(self.calls.values())), stream, data)
+        return True
+
+    def _log(self, call: _Call, stream: str, data: bytes, *, is_last: bool = False, is_shown: bool = True) -> None:
+        assignment = call.run.assignment
+        if stream not in call.files:
+            call.files[stream] = open_log(self._context, call.run, call.index, stream), assignment.mask()
+        file, mask = call.files[stream]
+        data = mask.feed(data, is_last=is_last or not is_shown)
+        file.write(data)
+        file.close()  # there may be thousands
+        work = assignment.spec.work
+        if data and is_shown and isinstance(work, Python) and work.reader:
+            self._context.recent_output.add(work.reader, assignment.group, call.index, stream, data)
+
+    def _finish(self, call: _Call) -> None:
+        self._step_calls.forget(call.request_id)
+        for stream in call.files:
+            self._log(call, stream, b"", is_last=True)
+
+    def death(self, error: str) -> Death:
+        running, free_ns, number = self.process.loop_state()
+        return Death(error, running, free_ns / 1e9, has_begun=number == self._newest)
+
+    def close(self) -> None:
+        """Give the socket back to the process."""
+        if self._pause is not None:
+            self._pause.cancel()
+        self._loop.remove_reader(self.process.sock)
+        self._loop.remove_writer(self.process.sock)
+        if self._unsent:  # it may be the rest of a message
+            self.process.stopping = True
+        for call in self.calls.values():
+            self._finish(call)
+        self.process.share(None)

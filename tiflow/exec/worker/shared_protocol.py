@@ -1,0 +1,86 @@
+"""The messages between the agent and a worker process whose async calls run side by side.
+
+After the message `main.SHARE`, both sides send only these messages, each after its length. A call is named by its
+`call_id`.
+"""
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from msgspec import Struct, msgpack
+
+from tiflow.exec.data.results import DurableEnd
+from tiflow.exec.worker.functions import Batch
+from tiflow.exec.worker.main import LENGTH
+
+OUTPUT_BYTES_MAX = 1 << 16  #: of one `Output`
+
+_encode = msgpack.Encoder().encode
+
+
+class Message(Struct, array_like=True, tag=True):
+    pass
+
+
+class Begin(Message):
+    """Begin all calls of a batch."""
+
+    batch: Batch
+    variables: dict[str, str]  #: those that differ between batches, see `tiflow.base.task_variables`
+    sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
+
+
+class Stop(Message):
+    call: int
+
+
+class Reply(Message):
+    """The answer of the leader to an `Ask`."""
+
+    call: int
+    data: bytes
+
+
+class Ended(Message):
+    call: int
+    end: DurableEnd
+    was_held_up: bool  #: see `CallEnd`
+
+
+class Refused(Message):
+    """The call has not begun, and needs a new process."""
+
+    call: int
+
+
+class Output(Message):
+    call: int
+    is_error: bool  #: whether it is for stderr
+    data: bytes
+
+
+class Ask(Message):
+    """A request of a step to the leader."""
+
+    call: int
+    request: bytes
+
+
+ToWorker: TypeAlias = Begin | Stop | Reply
+ToAgent: TypeAlias = Ended | Refused | Output | Ask
+
+
+def frame(message: Message) -> bytes:
+    body = _encode(message)
+    return LENGTH.pack(len(body)) + body
+
+
+def take_frames(received: bytearray) -> Iterator[bytes]:
+    """Remove the complete messages from the beginning of a buffer, and yield them."""
+    while len(received) >= LENGTH.size:
+        stop = LENGTH.size + LENGTH.unpack_from(received)[0]
+        if len(received) < stop:
+            return
+        body = bytes(received[LENGTH.size : stop])
+        del received[:stop]
+        yield body

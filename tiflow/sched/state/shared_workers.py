@@ -1,0 +1,45 @@
+"""Worker processes that run many async calls at the same time (`GroupSpec.calls_per_worker`).
+
+The leader chooses the process of each such call, and its placement has the name of that process. A shared worker
+exists for as long as a placement names it. It takes one slot and the resources of one task, however few calls it has
+left, so the executor never runs more processes than the leader has counted. While all of its calls are blocked, it
+takes neither.
+"""
+
+from hashlib import blake2b
+
+from msgspec import Struct, msgpack
+
+from tiflow.sched.state.model import Job
+from tiflow.spec.model import GroupSpec, Python
+
+_encode = msgpack.Encoder(order="deterministic").encode
+
+
+class SharedWorker(Struct):
+    """An entry of the index `Tables.workers`."""
+
+    resources: dict[str, int]
+    calls: int = 0  #: placed calls, including the blocked ones
+    blocked: int = 0
+
+    @property
+    def slots(self) -> int:
+        return int(self.calls > self.blocked)
+
+
+def sharing_key(job: Job, spec: GroupSpec) -> str:
+    """Return a digest of all that calls must have in common to share a process. Worker names begin with it."""
+    work = spec.work
+    assert isinstance(work, Python)
+    owner = 0
+    if not work.program.id or spec.cause is not None:
+        owner = job.uid
+    files = [one.blob for one in spec.attachments if one.role in ("pack", "packages")]
+    code = job.spec.project, owner, work.program, work.path, spec.directory, spec.files, files, spec.packages
+    settings = spec.setup, spec.env, spec.secrets, spec.ulimits, spec.resources, spec.calls_per_worker, spec.selectors
+    return blake2b(_encode((code, settings)), digest_size=12).hexdigest()
+
+
+def key_of_worker(name: str) -> str:
+    return name.partition(".")[0]
