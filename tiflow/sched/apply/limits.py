@@ -117,7 +117,7 @@ def use_limits(draft: Draft) -> None:
         known = state.limit_index.groups.get(key)
         if not spec.limits or group.ended or (known is not None and known.spec is spec):
             continue
-        is_new = key not in state.groups and not draft.unarchived
+        is_new = key not in state.groups and not draft.unarchived and group.uid not in draft.released
         for id, use in zip(ids_of(job, spec), spec.limits, strict=True):
             _use_limit(draft, id, use.limit, is_new=is_new)
 
