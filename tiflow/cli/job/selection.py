@@ -29,7 +29,8 @@ from tiflow.errors import (
 from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
-AT_ONCE = 48  #: concurrent requests, which share commits; below the limit of the masters for one caller
+#: Concurrent requests, which share commits. With many more, those to a busy leader time out and are sent again.
+AT_ONCE = 16
 TYPED_ABOVE = 100  #: if more tasks are running, their number must be typed
 
 
