@@ -1,0 +1,115 @@
+"""The agent's decisions about async calls that share a process."""
+
+from collections import Counter
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tiflow.exec.agent.actions import Assignment, CallEnd, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.agent.shared import Death
+from tiflow.spec.model import RUN_ALONE, GroupSpec, Python
+
+
+def calls(placement, count, worker="a", timeout_ms=0):
+    spec = GroupSpec("g", Python("m:f"), count, timeout_ms=timeout_ms, grace_ms=1_000, calls_per_worker=9)
+    return Assignment(placement, "job", placement, spec, 0, count, 1, worker=worker)
+
+
+def leased(slots):
+    agent = Agent(slots)
+    agent.grant(1e6, now=0.0)
+    return agent
+
+
+def ends(agent):
+    return {one.placement: (one.kind, one.exit_code) for one in agent.outbox.unacknowledged()}
+
+
+def test_a_call_that_times_out_while_another_blocks_the_loop_is_not_charged():
+    agent = leased(1)
+    victim, blocker, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1), calls(3, 1)], now=0.0)
+
+    assert agent.tick({}, now=1.0) == [Cancel(victim.slot, call_id(victim.number, 0))]
+    assert agent.tick({}, now=2.0) == [Kill(victim.slot)]
+    agent.shared_worker_died(victim.slot, Death("killed", call_id(blocker.number, 0), 0.1), now=2.1)
+
+    assert ends(agent) == {1: ("released", 0), 2: ("released", RUN_ALONE), 3: ("released", 0)}
+
+
+def test_a_call_that_ignores_its_timeout_is_charged():
+    agent = leased(1)
+    run, _ = agent.assign([calls(1, 1, timeout_ms=1_000), calls(2, 1)], now=0.0)
+    agent.tick({}, now=1.0)
+    agent.tick({}, now=2.0)
+    agent.shared_worker_died(run.slot, Death("killed", 0, 1.95), now=2.1)
+
+    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
+
+
+def test_no_call_outlives_the_lease():
+    agent = leased(1)
+    agent.assign([calls(1, 3)], now=0.0)
+    agent.tick({}, now=1.0)
+
+    assert agent.next_tick() == agent.lease_until
+    agent.tick({}, now=agent.lease_until)
+    assert (agent.killing, agent.busy_slots) == (True, 0)
+
+
+EVENTS = ("assign", "assign", "end", "refuse", "die", "revoke", "revoke one", "tick", "drain")
+
+
+@settings(max_examples=80, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 99)), max_size=40))
+def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events):
+    agent, now = leased(2), 0.0
+    sizes: dict[int, int] = {}
+    running: dict[int, list[int]] = {}
+
+    def perform(actions):
+        for action in actions:
+            if isinstance(action, Run):
+                ids = [call_id(action.number, index) for index in range(action.start, action.stop)]
+                running.setdefault(action.slot, []).extend(ids)
+        assert agent.busy_slots == len(running) <= 2
+
+    def take(number):
+        slot = sorted(running)[number % len(running)]
+        call = running[slot].pop(number % len(running[slot]))
+        if not running[slot]:
+            del running[slot]
+        return slot, call
+
+    def end(number):
+        slot, call = take(number)
+        perform(agent.calls_ended(slot, [CallEnd(call, b"x", 1)], now))
+
+    for event, number in events:
+        now += 0.3
+        if event == "assign":
+            sizes[len(sizes) + 1] = 1 + number % 4
+            perform(agent.assign([calls(len(sizes), 1 + number % 4, "abc"[number % 3], number % 2 * 500)], now))
+        elif event == "revoke":
+            perform(agent.revoke([number % 5], now))
+        elif event == "revoke one":
+            perform(agent.revoke_tasks(number % 5, [number % 3], now))
+        elif event == "tick":
+            perform(agent.tick({}, now))
+        elif event == "drain" and number < 20:
+            perform(agent.drain(now))
+        elif event == "end" and running:
+            end(number)
+        elif event == "refuse" and running:
+            slot, call = take(number)
+            perform(agent.calls_ended(slot, [], now, refused=[call]))
+        elif event == "die" and running:
+            slot, _ = running.popitem()
+            perform(agent.shared_worker_died(slot, Death("worker ended"), now))
+    while running:
+        end(0)
+
+    reports = agent.outbox.unacknowledged()
+    reported = Counter((one.placement, index) for one in reports for index in range(one.start, one.stop))
+    assert reported == {(placement, index): 1 for placement, size in sizes.items() for index in range(size)}
+    assert not agent.assignments()

@@ -1,0 +1,62 @@
+"""The placement of async calls that share worker processes."""
+
+from tests.unit.sched.support import Cluster
+from tiflow.sched.state.commands import BlockTasks, SubmitJob
+from tiflow.spec.model import RUN_ALONE, GroupSpec, JobSpec, Program, Python
+
+
+def submit(cluster, id, count, program="p", **fields):
+    group = GroupSpec("g", Python("m:f", program=Program(program)), count, calls_per_worker=10, **fields)
+    return cluster.apply(SubmitJob(JobSpec(id, (group,)), f"token of {id}", cluster.now_ms))
+
+
+def test_stragglers_keep_the_slots_and_the_memory_of_their_processes():
+    cluster = Cluster()
+    cluster.register(slots=4, capacity={"memory": 200})
+    submit(cluster, "a", 20, resources={"memory": 100})
+    first, second = cluster.schedule()
+    for placement in (first, second):
+        cluster.event(placement, "succeeded", placement.start + 1, placement.stop)
+
+    submit(cluster, "other", 1, program="q", resources={"memory": 100})
+    assert not cluster.schedule()
+    cluster.event(first, "succeeded", first.start, first.start + 1)
+    assert [placement.job_id for placement in cluster.schedule()] == ["other"]
+
+
+def test_the_jobs_of_a_program_share_a_process():
+    cluster = Cluster()
+    cluster.register(slots=2)
+    for number in range(3):
+        submit(cluster, f"j{number}", 1)
+    placed = cluster.schedule()
+    submit(cluster, "late", 1)
+    placed += cluster.schedule()
+
+    assert (len(placed), len({placement.worker for placement in placed})) == (4, 1)
+
+
+def test_a_process_is_not_refilled_while_another_job_needs_its_slot():
+    cluster = Cluster()
+    cluster.register(slots=2)
+    submit(cluster, "a", 1_000)
+    first, second = cluster.schedule()
+    cluster.submit("plain")
+    cluster.event(first, "succeeded", first.start, first.start + 5)
+    cluster.event(second, "succeeded", second.start, second.start + 2)
+
+    (refill,) = cluster.schedule()
+    assert (refill.worker, refill.stop - refill.start) == (second.worker, 2)
+
+
+def test_suspects_run_alone_and_a_blocked_process_has_no_slot():
+    cluster = Cluster()
+    executor = cluster.register(slots=2)
+    submit(cluster, "a", 5)
+    (shared,) = cluster.schedule()
+    cluster.apply(BlockTasks(shared.id, (0, 1, 2, 3, 4)))
+    assert cluster.state.active(executor.uid) == 0
+
+    cluster.event(shared, "released", exit_code=RUN_ALONE)
+    (alone,) = cluster.schedule()
+    assert (alone.worker, alone.stop - alone.start, alone.failures) == ("", 2, 0)
