@@ -10,13 +10,13 @@ from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
+from tiflow.views.apps import AppInfo, Change, Deployment, FunctionInfo, VersionInfo
 from tiflow.views.attempts import Attempt, ErrorGroup, JobDetails, JobErrors, JobHistory, PlacedTask
 from tiflow.views.diagnosis import Diagnosis, Finding
 from tiflow.views.events import ClusterEvent
 from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
 from tiflow.views.records import (
     CheckpointInfo,
-    Deployment,
     ExecutorInfo,
     Explanation,
     FollowUpInfo,
@@ -41,9 +41,11 @@ from tiflow.views.steps import JobSteps, StepInfo
 
 __all__ = [
     "Alert",
+    "AppInfo",
     "Attempt",
     "AuditCheck",
     "AuditLine",
+    "Change",
     "CheckpointInfo",
     "ClusterEvent",
     "ClusterOverview",
@@ -56,6 +58,7 @@ __all__ = [
     "Explanation",
     "Finding",
     "FollowUpInfo",
+    "FunctionInfo",
     "GroupProgress",
     "HoldInfo",
     "JobChange",
@@ -87,4 +90,5 @@ __all__ = [
     "TaskInfo",
     "TaskStep",
     "TokenInfo",
+    "VersionInfo",
 ]

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 COMMANDS = {
     "Run work": {
         "job": ("job:job", "Run, inspect and manage jobs."),
-        "deploy": ("schedules.deploy:deploy", "Deploy workflows, or a job file with a schedule."),
+        "deploy": ("schedules.deploy:deploy", "Deploy an app, or a job file with a schedule."),
+        "app": ("schedules.app:app", "Inspect, roll back and delete apps."),
         "schedule": ("schedules.schedule:schedule", "Inspect, pause and trigger schedules."),
         "limit": ("access.limit:limit", "List, change and pause limits on concurrency and rate."),
     },

@@ -11,6 +11,7 @@ from tiflow.client.admin.limits import Limits
 from tiflow.client.admin.projects import Projects
 from tiflow.client.admin.secrets import Secrets
 from tiflow.client.admin.tokens import Tokens
+from tiflow.client.apps.manager import Apps
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.client.job_list import JobList, find_jobs, several
@@ -20,7 +21,7 @@ from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import Options
 from tiflow.views.job_filter import JobFilter, parse_states
-from tiflow.views.records import Deployment, JobInfo
+from tiflow.views.records import JobInfo
 
 if TYPE_CHECKING:
     from tiflow.client import starting
@@ -52,6 +53,7 @@ class Client(Connection):
     tokens: Tokens  #: tokens of people and programs; see `Tokens`
     secrets: Secrets  #: secrets of jobs; see `Secrets`
     admin: Admin  #: masters, executors and the audit log; see `Admin`
+    apps: Apps  #: deployed apps; see `Apps`
     schedules: Schedules  #: schedules, which start jobs at the times of a cron expression; see `Schedules`
 
     def _attach(self) -> None:
@@ -60,6 +62,7 @@ class Client(Connection):
         self.tokens = Tokens(self._masters)
         self.secrets = Secrets(self._masters)
         self.admin = Admin(self._masters)
+        self.apps = Apps(self)
         self.schedules = Schedules(self)
 
     def _new_calls(self) -> "ClusterRunner":
@@ -95,26 +98,6 @@ class Client(Connection):
             ResourceExhausted: The quota of the project is reached, or the disks of the cluster are full.
         """
         return starting.put(self, value, project)
-
-    def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
-        """Store a workflow with its code in the cluster, as a schedule with the name of the function.
-
-        With the option `cron` it runs on a schedule; `function` starts it with arguments. This replaces the previous
-        version and its settings, but a paused schedule stays paused. Jobs that have started keep their code.
-
-        Args:
-            job: A function of `tiflow.workflow`, or what its method `options` returns.
-            project: Default: that of the function, or the current project.
-            dry_run: Change nothing, and return what would happen.
-
-        Raises:
-            InvalidArgument: An option is invalid, or the function has `cron` and needs arguments.
-            AlreadyExists: A schedule of a job file has the same name.
-        """
-        from tiflow.client.workflows.deployment import deploy
-
-        check_type("project", project, str)
-        return deploy(self, job, project, dry_run)
 
     def function(self, name: str) -> "NamedFunction":
         """Return a task or a workflow of an app by its name, ``APP/FUNCTION``, for callers that do not have its code.

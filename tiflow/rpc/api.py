@@ -21,6 +21,7 @@ from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
+from tiflow.spec.apps import AppVersion
 from tiflow.spec.blobs import (
     BLOBS_PER_REQUEST,
     Blobs,
@@ -46,6 +47,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import StepPage
+from tiflow.views.apps import AppInfo, Deployment
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.views.diagnosis import HostInfo
 from tiflow.views.events import EventBatch
@@ -584,6 +586,49 @@ class TriggerSchedule(Request[JobInfo], frozen=True):
     name: Text
     token: Text
     token_at_ms: AtMs
+
+
+# ---- apps
+
+
+class DeployApp(Request[Deployment], frozen=True):
+    """Make a new version of an app current. Its blobs must be in the cluster."""
+
+    right = Right(SUBMITTER, app="name")
+    name: Text
+    version: AppVersion
+    token: Text
+    replaces: Count = 0  #: `AppInfo.revision` as the caller has seen it; 0: the app is new
+    dry_run: bool = False  #: only return what would change
+
+
+class RollbackApp(Request[Deployment], frozen=True):
+    """Make a version that the app still has current. The other fields are those of `DeployApp`."""
+
+    right = Right(SUBMITTER, app="name")
+    name: Text
+    version: Text
+    token: Text
+    replaces: Count
+    dry_run: bool = False
+
+
+class GetApp(Request[AppInfo], frozen=True):
+    right = Right(VIEWER, app="name")
+    reads = True
+    name: Text
+
+
+class ListApps(Request[tuple[AppInfo, ...]], frozen=True):
+    right = Right(VIEWER)
+    reads = True
+
+
+class DeleteApp(Request[None], frozen=True):
+    right = Right(SUBMITTER, app="name")
+    name: Text
+    revision: Count  #: `AppInfo.revision` as the caller has seen it
+    force: bool = False  #: whether to delete the app even if it has jobs that have not ended
 
 
 # ---- projects

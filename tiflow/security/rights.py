@@ -40,6 +40,7 @@ class Right(Struct, frozen=True, cache_hash=True):
     job: str = ""  #: id of a job that must be in the caller's projects
     uid: str = ""  #: uid of such a job
     schedule: str = ""  #: name of such a schedule
+    app: str = ""  #: name of such an app
     spec: str = ""  #: description of a new job, which must be in these projects, too
     project: str = ""  #: name of such a project
 
@@ -126,6 +127,8 @@ RIGHTS: Final = {
     "GET /api/v1/jobs/{id}/result": _VIEW,
     "GET /api/v1/jobs/{id}/results": _VIEW,
     "POST /api/v1/apps/{app}/functions/{function}/start": _SUBMIT,
+    "GET /api/v1/apps": _VIEW,
+    "GET /api/v1/apps/{name}": _VIEW,
     "GET /api/v1/schedules": _VIEW,
     "POST /api/v1/schedules": _SUBMIT,
     "GET /api/v1/schedules/{name}": _VIEW,

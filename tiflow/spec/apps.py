@@ -12,10 +12,11 @@ from typing import Annotated
 
 from msgspec.structs import replace
 
+from tiflow.spec import model
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import CRON_CHARS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Program, Python
+from tiflow.spec.model import GroupSpec, JobSpec, Program, Python
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 from tiflow.spec.signatures import Parameter
@@ -34,8 +35,8 @@ _is_function_name = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*").fullmatch
 class Timing(Record, frozen=True):
     """When a deployed function starts by itself. The fields are those of a schedule."""
 
-    cron: Annotated[str, Length(1, CRON_CHARS_MAX)]
-    timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)] = "UTC"
+    cron: Annotated[str, Length(1, model.CRON_CHARS_MAX)]
+    timezone: Annotated[str, Length(1, model.TOKEN_CHARS_MAX)] = "UTC"
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))] = "skip"
     missed: Annotated[str, OneOf(("skip", "run-once"))] = "skip"
 

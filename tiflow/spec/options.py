@@ -119,7 +119,7 @@ class Options(TypedDict, total=False):
     on_failure: FollowUp | None  #: URL to notify, or command or job to run, when the job has failed
     on_success: FollowUp | None  #: URL to notify, or command or job to run, when the job has succeeded
 
-    cron: str | None  #: when a deployed workflow starts, such as ``"30 2 * * *"``
+    cron: str | None  #: when a deployed function starts, such as ``"30 2 * * *"``
     timezone: str | None  #: time zone of `cron`; UTC by default
     overlap: Literal["skip", "allow", "replace"] | None  #: what happens if the previous run has not ended
     missed: Literal["skip", "run-once"] | None  #: what happens to the runs that were due while the cluster was down
@@ -313,7 +313,7 @@ _RETRY = frozenset({"retries", *NEED_RETRIES})
 _NEEDS = frozenset({"cpu", "memory", "gpu", "resources", "selectors", "placement", "grace"})
 _FILES = frozenset({"ulimits", "secrets", "working_dir", "inputs"})
 
-TASK = Place("a task", _CALL | _JOB, "only a deployed workflow has a schedule")
+TASK = Place("a task", _CALL | _JOB | frozenset(SCHEDULE_KINDS))
 SUBMIT = Place(
     "submit and map",
     _CALL - {"outputs"} | {"project", "priority", "labels", "keep"},
@@ -383,7 +383,7 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "output": "the output is in the logs of the job",
-    **dict.fromkeys(SCHEDULE_KINDS, "deploy the workflow or the job file to run it on a schedule"),
+    **dict.fromkeys(SCHEDULE_KINDS, "deploy the app or the job file to run it on a schedule"),
 }
 
 

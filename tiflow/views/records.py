@@ -329,7 +329,7 @@ class ScheduleInfo(Struct, frozen=True):
     """A schedule with its next and its latest runs."""
 
     name: str  #: name of the schedule
-    cron: str  #: cron expression; "" for a deployed workflow that starts only on request
+    cron: str  #: cron expression
     timezone: str  #: name of the time zone in which `cron` is evaluated
     overlap: str  #: skip, allow or replace, if the previous run has not ended
     missed: str  #: skip or run-once, for times without a leader
@@ -342,21 +342,10 @@ class ScheduleInfo(Struct, frozen=True):
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
     project: str = ""  #: project of its runs
     follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
-    version: str = ""  #: version of the code of a deployed workflow; "" for other schedules
-    function: str = ""  #: MODULE:FUNCTION of a deployed workflow; "" for other schedules
+    app: str = ""  #: name of the app that declares the schedule; "" for the schedule of a job file
     on_failure: str = ""  #: what follows a run that has failed: "URL", "command" or "job"; "": nothing
     on_success: str = ""  #: the same for a run that has succeeded
     outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, failed or rejected
-
-
-class Deployment(Struct, frozen=True):
-    """The outcome of `Client.deploy`."""
-
-    name: str  #: name of the function and of its schedule
-    version: str  #: a digest of the code; jobs have it as their label `version`
-    previous: str  #: the version that was deployed before, which may be the same; "" if there was none
-    older: dict[str, int]  #: jobs of the function that have not ended and run other versions, by version
-    schedule: ScheduleInfo  #: the schedule
 
 
 class TaskInfo(Struct, frozen=True):

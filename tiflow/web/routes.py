@@ -114,6 +114,8 @@ ROUTES = (
               functions.start_function, functions.JobWithResult, jobs.Wait, functions.Start, (409, 429),
               takes_key=True),
 
+    direct("GET", "apps", "List apps", api.ListApps, key="apps"),
+    direct("GET", "apps/{name}", "Get an app with its functions and versions", api.GetApp),
     direct("GET", "schedules", "List schedules", api.ListSchedules, key="schedules"),
     RestRoute("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
               body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),

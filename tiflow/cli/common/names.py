@@ -43,6 +43,8 @@ def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
             return ((one.id, one.state) for one in client.jobs(search=start))
         case "schedule":
             return ((one.name, "paused" if one.paused else "active") for one in client.schedules.list())
+        case "app":
+            return ((one.name, one.version) for one in client.apps.list())
         case "project":
             return ((one.name, "") for one in client.projects.list())
         case "executor":
@@ -57,5 +59,6 @@ def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
             return ((one.name, "") for one in client.secrets.list())
 
 
+APP = Name("app")
 JOB, SCHEDULE, PROJECT, EXECUTOR = Name("job"), Name("schedule"), Name("project"), Name("executor")
 MASTER, TOKEN, SECRET = Name("master"), Name("token"), Name("secret")

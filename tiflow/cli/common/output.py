@@ -66,6 +66,12 @@ def print_error(error: object) -> None:
     echo(f"tiflow: error: {' '.join(str(error).split())}", err=True)
 
 
+def print_notes(error: BaseException) -> None:
+    """Print the notes of an error, such as a remote traceback, with their line breaks."""
+    for text in getattr(error, "__notes__", ()):
+        echo(text, err=True)
+
+
 def end_with_reader() -> None:
     """Exit when the program that reads stdout does, as `head` may. A command that waits would not notice it."""
     if sys.platform != "linux":  # others have no `poll`, or do not report this with it

@@ -103,6 +103,9 @@ def dev(
     The cluster keeps its jobs, and continues them at its next start. Its masters keep their number and their ports
     until you use --fresh.
 
+    If a pyproject.toml with [tool.tiflow] is in this directory or above, its app is deployed, and deployed again when
+    its code changes. After a broken edit, the last good version stays current.
+
     You can kill processes to see what happens: they are not restarted. DIR/dev.json has the addresses and pids,
     DIR/NAME.log the log of each process.
 
@@ -152,6 +155,10 @@ def dev(
             cluster.report_sandbox()
         if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
+        if executors and parent is None:  # the cluster of a script has nothing to do with its directory
+            from tiflow.cli.servers.dev_app import watch_app
+
+            stack.callback(watch_app(cluster.master_addrs))
         while not stop.asked and parent in (None, os.getppid()):
             cluster.report_ended()
             time.sleep(POLL_S)

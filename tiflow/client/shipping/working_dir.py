@@ -58,7 +58,7 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
     if _is_one_of(root, _DATA_DIRS):
         raise InvalidField("working_dir", "is a data directory of tiflow; keep the code in another one", root)
     found: list[Source] = []
-    for source in _walk(root):
+    for source in walk(root):
         found.append(source)
         if len(found) > FILES_MAX:
             counts = Counter(one.name.partition("/")[0] for one in found).most_common(_NAMED_MAX)
@@ -96,7 +96,8 @@ def is_in_environment(path: str, root: str) -> bool:
     return any(_is_one_of(parent, _ENVIRONMENTS) for parent in parents)
 
 
-def _walk(root: str) -> Iterator[Source]:
+def walk(root: str) -> Iterator[Source]:
+    """Yield what is not ignored in a directory. Raises InvalidArgument and OSError."""
     pending, settings = [(root, _outer_rules(root))], os.path.realpath(config_dir())
     while pending:
         directory, rules = pending.pop()

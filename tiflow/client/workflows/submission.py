@@ -20,7 +20,7 @@ from tiflow.python.specs import current_directory, group_spec
 from tiflow.python.workflows import Arguments, job_arguments
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import in_project, job_spec
-from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, Python
+from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec
 
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
@@ -63,14 +63,10 @@ def _value_of(source: Any) -> Any:
     return source.get()
 
 
-def spec_of(
-    client: Connection, job: Function, item: Arguments, upload: Upload, *, is_deployed: bool = False
-) -> JobSpec:
+def spec_of(client: Connection, job: Function, item: Arguments, upload: Upload) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
-    given = workflows.with_jobs(
-        job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload, is_deployed=is_deployed)
-    )
+    given = workflows.with_jobs(job, lambda follow_up: spec_of(client, follow_up, Arguments(), upload))
     with without_script_directory():
         work, _, attachments = submission.python_work(callable_of(job), (), None, upload)
     has_files = bool(given.get("working_dir", running.working_dir))
@@ -87,10 +83,6 @@ def spec_of(
 
         group = ship_files(group, upload)
         version.update("".join(one.blob.sha256 for one in group.attachments if one.role in ("pack", "file")).encode())
-    if is_deployed:  # its jobs are one program, whoever starts them
-        assert isinstance(group.work, Python)
-        deployed = replace(work.program, id=version.hexdigest())
-        group = replace(group, work=replace(group.work, program=deployed))
     labels = {"function": workflows.name_of(job), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(

@@ -36,6 +36,8 @@ async def check_projects(context: Context, principal: Principal, right: Right, r
         principal.check_sees(project, f"job {id[:ID_CHARS_MAX] or uid}")
     if name := field(request, right.schedule, ""):
         principal.check_sees(names.project_in(name), f"schedule {name[:ID_CHARS_MAX]}")
+    if name := field(request, right.app, ""):
+        principal.check_sees(names.project_in(name), f"app {name[:ID_CHARS_MAX]}")
     if right.spec or right.project:
         project = request.spec.project if right.spec else field(request, right.project, "")
         principal.check_sees(project, f"project = {project[:128]}")
@@ -75,7 +77,7 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
     if right.project:
         return getattr(request, "name", "data"), request.project
     name: str = getattr(request, "name", "")
-    if right.schedule:
+    if right.schedule or right.app:
         return name, names.project_in(name)
     if type(request) is api.CreateToken:
         return f"{request.id} for {name} as {request.role}", ",".join(request.projects)

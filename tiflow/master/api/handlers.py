@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
+from tiflow.master.api.apps import AppService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
 from tiflow.master.api.calls import CallService
@@ -56,6 +57,7 @@ class Services:
         self.calls = CallService(context, self.jobs)
         self.pools = PoolService(context)
         self.members = MemberService(context, self.jobs)
+        self.apps = AppService(context)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context, self.jobs)
         self.limits = LimitService(context)
@@ -117,6 +119,11 @@ class Services:
             api.ReadMember: self.attempts.read_member,
             api.PostToMember: self.attempts.post_to_member,
             api.ListExecutorTasks: self.attempts.list_executor_tasks,
+            api.DeployApp: self.apps.deploy_app,
+            api.RollbackApp: self.apps.rollback_app,
+            api.GetApp: self.apps.get_app,
+            api.ListApps: self.apps.list_apps,
+            api.DeleteApp: self.apps.delete_app,
             api.CreateSchedule: self.schedules.create_schedule,
             api.GetSchedule: self.schedules.get_schedule,
             api.ListSchedules: self.schedules.list_schedules,

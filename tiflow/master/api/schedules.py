@@ -40,7 +40,7 @@ class ScheduleService:
 
     async def create_schedule(self, request: api.CreateSchedule, caller: Caller) -> ScheduleInfo:
         leader = self._context.leader
-        cron = normalize(request.cron) if request.cron or not request.spec.durable else ""
+        cron = normalize(request.cron)
         command = PutSchedule(
             request.name,
             replace(
@@ -51,7 +51,7 @@ class ScheduleService:
             request.token,
             request.overlap,
             request.missed,
-            next_fire_ms(cron, request.timezone, self._proposer.wall_ms()) if cron else 0,
+            next_fire_ms(cron, request.timezone, self._proposer.wall_ms()),
             request.paused,
             replaces=request.replaces,
             runs=await orphaned_runs(self._context.state, request.name, request.spec.project),
@@ -90,8 +90,7 @@ class ScheduleService:
     async def _set_paused(self, name: str, *, paused: bool) -> ScheduleInfo:
         leader = self._context.leader
         schedule = find_schedule(self._context.state, name)
-        fires = schedule.cron and not paused
-        next_ms = next_fire_ms(schedule.cron, schedule.timezone, self._proposer.wall_ms()) if fires else 0
+        next_ms = 0 if paused else next_fire_ms(schedule.cron, schedule.timezone, self._proposer.wall_ms())
         schedule = await self._proposer.propose(PauseSchedule(name, paused, next_ms))
         leader.wake()
         return schedule_info(self._context.state, schedule)
@@ -116,8 +115,6 @@ class ScheduleService:
 
 
 async def _times(schedule: Schedule, from_ms: int, count: int) -> list[int]:
-    if not schedule.cron:
-        return []
     coming = fire_times(schedule.cron, schedule.timezone, from_ms - 1)
     # the search for a rare date takes milliseconds
     return await offload(lambda: list(islice(coming, min(count, TIMES_MAX))))

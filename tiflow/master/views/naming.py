@@ -14,6 +14,7 @@ from tiflow.security.principal import Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.steps import Step, StepPage
+from tiflow.views.apps import AppInfo, Deployment
 from tiflow.views.attempts import PlacedTask
 from tiflow.views.events import ClusterEvent, EventBatch
 from tiflow.views.overview import Overview, Problem
@@ -23,6 +24,8 @@ T = TypeVar("T")
 
 #: the fields that are keys, or that contain keys
 _FIELDS: dict[type, tuple[str, ...]] = {
+    AppInfo: ("name",),
+    Deployment: ("name",),
     ClusterEvent: ("name",),
     EventBatch: ("events",),
     FollowUpInfo: ("id",),
@@ -34,7 +37,7 @@ _FIELDS: dict[type, tuple[str, ...]] = {
     PlacedTask: ("job_id",),
     Problem: ("name",),
     RunInfo: ("id",),
-    ScheduleInfo: ("name", "runs", "follow_up"),
+    ScheduleInfo: ("name", "runs", "follow_up", "app"),
     Step: ("child_id",),
     StepPage: ("steps",),
 }
@@ -59,7 +62,7 @@ def with_keys(request: Any, caller: Caller) -> Any:
             current = names.project_in(name, "") or _own_project(caller.principal, current)
         request = _with(request, "spec.project", current)
         request = _with(request, path, names.new_key(path.removeprefix("spec."), name, current))
-    if path := right.job or right.schedule:
+    if path := right.job or right.schedule or right.app:
         key = names.resolve(attrgetter(path)(request), current)
         request = _with(request, path, key)
         if hasattr(request, "new_id"):

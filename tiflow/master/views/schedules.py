@@ -40,8 +40,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         on_failure=kind_of(schedule.spec.on_failure),
         on_success=kind_of(schedule.spec.on_success),
         follow_up=schedule.follow_up.id if schedule.follow_up else "",
-        function=getattr(schedule.spec.groups[0].work, "function", "") if schedule.spec.durable else "",
-        version=schedule.spec.labels.get("version", "") if schedule.spec.durable else "",
+        app=schedule.app,
     )
 
 

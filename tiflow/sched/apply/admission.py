@@ -61,11 +61,10 @@ from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import apps, names
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.items import are_distinct
 from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
-    CRON_CHARS_MAX,
     ERROR_CHARS_MAX,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
@@ -77,7 +76,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
-from tiflow.spec.rules import Between, Length, check_fields, check_id
+from tiflow.spec.rules import Length, check_fields, check_id
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
 from tiflow.spec.validate import (
     check_group,
@@ -278,9 +277,6 @@ def _ask_once(state: Tables, command: AskOnce) -> AskOnce:
 def _put_schedule(state: Tables, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
-    if not command.spec.durable:  # a deployed function can be started by its name, so it needs no times
-        Length(1, CRON_CHARS_MAX).check("cron", command.cron)
-        Between(1, 1 << 53).check("next_at_ms", command.next_at_ms)
     check_job(replace(command.spec, id=command.name))
     check_starts_at_once(command.spec, "a schedule", "use cron and overlap instead")
     for group in all_groups(command.spec):
@@ -336,10 +332,19 @@ def _check_app_function(state: Tables, command: DeployApp, name: str) -> JobSpec
     if function.job.project != names.project_in(command.name):
         raise InvalidField(f"{name}.project", "must be the project of the app", function.job.project)
     spec = replace(apps.job_of(command.version, function), id=command.name)
-    _check_new(spec)
+    _check_new(changed(spec, _with_any_keys))
     _check_sent(all_groups(spec))
     _check_secrets(state, spec)
     return spec
+
+
+def _with_any_keys(spec: JobSpec) -> JobSpec:
+    """Return the job of a deployed function with keys for its limits, which only the arguments of a call provide."""
+    groups = []
+    for group in spec.groups:
+        uses = (replace(use, keys=use.keys or ("key",)) if use.limit.key else use for use in group.limits)
+        groups.append(replace(group, limits=tuple(uses)))
+    return replace(spec, groups=tuple(groups))
 
 
 def _trigger_schedule(state: Tables, command: TriggerSchedule) -> TriggerSchedule:

@@ -291,12 +291,12 @@ class PutSchedule(Record, frozen=True, tag=15):
 
     name: Annotated[str, InProject(SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
-    cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a workflow: it never fires
+    cron: Annotated[str, Length(1, CRON_CHARS_MAX)]
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
     token: Token
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))]
     missed: Annotated[str, OneOf(("skip", "run-once"))]
-    next_at_ms: Annotated[Millis, Between(0, 1 << 53)]
+    next_at_ms: Annotated[Millis, Between(1, 1 << 53)]
     paused: bool | None = None  #: None: as in the schedule that it replaces; a new schedule is active
     spec_bytes: int = 0
     replaces: bool = False  #: whether an existing schedule is changed instead; it keeps its runs
@@ -384,7 +384,7 @@ class DeleteApp(Record, frozen=True, tag=111):
     repetition is rejected, also after a new deploy."""
 
     name: str
-    revision: int  #: `Release.revision` of the current version as the leader has seen it
+    revision: int  #: `Release.revision` of the current version as the caller has seen it
     force: bool = False
 
 

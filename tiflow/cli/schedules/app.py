@@ -1,0 +1,123 @@
+"""`tiflow app`: inspects, rolls back and deletes apps."""
+
+from functools import partial
+
+import click
+
+from tiflow.base import terminal
+from tiflow.cli.common.command import Group
+from tiflow.cli.common.connection import connect
+from tiflow.cli.common.names import APP
+from tiflow.cli.common.options import dry_run_option
+from tiflow.cli.common.output import echo, note, print_data, print_fields, print_table, when
+from tiflow.cli.common.several import delete_each, for_each
+from tiflow.views.apps import AppInfo, Deployment
+
+names_argument = click.argument("names", nargs=-1, required=True, type=APP, metavar="NAME...")
+
+
+@click.group(cls=Group)
+def app() -> None:
+    """Inspect, roll back and delete apps.
+
+    `tiflow deploy` creates and changes apps.
+
+    \b
+    Examples:
+      tiflow app get shop
+      tiflow app rollback shop
+    """
+
+
+@app.command(name="list", reads=True, stale=True)
+def list_() -> None:
+    """List apps.
+
+    \b
+    Example: tiflow app list
+    """
+    apps = connect().apps.list()
+    if print_data(apps):
+        return
+    if not apps:
+        note("no apps; `tiflow deploy` deploys the app in the current directory")
+        return
+    rows = [
+        (one.name, one.version, when(one.versions[0].deployed_at_ms), len(one.functions), one.jobs) for one in apps
+    ]
+    print_table(("NAME", "VERSION", "DEPLOYED", "FUNCTIONS", "ACTIVE"), rows)
+
+
+@app.command(reads=True, stale=True)
+@names_argument
+def get(names: tuple[str, ...]) -> int:
+    """Show apps with their functions and versions.
+
+    \b
+    Example: tiflow app get shop
+    """
+    return for_each(names, connect().apps.get, _print_app, spaced=True)
+
+
+@app.command()
+@click.argument("name", type=APP)
+@click.argument("version", default="")
+@dry_run_option
+def rollback(name: str, version: str, dry_run: bool) -> None:
+    """Make an earlier version current again, with its schedules and limits.
+
+    The default VERSION is the one that was current before, so a second rollback undoes the first.
+
+    \b
+    Example: tiflow app rollback shop
+    """
+    deployment = connect().apps.rollback(name, version, dry_run=dry_run)
+    if not print_data(deployment):
+        print_deployment(deployment, dry_run=dry_run)
+
+
+@app.command()
+@names_argument
+@click.option("--force", is_flag=True, help="Delete an app even if it has active jobs. Calls that wait then fail.")
+def delete(names: tuple[str, ...], force: bool) -> int:
+    """Delete apps with their versions and schedules.
+
+    \b
+    Example: tiflow app delete shop
+    """
+    return delete_each(names, partial(connect().apps.delete, force=force), "app")
+
+
+def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool = False) -> None:
+    """Print the new version of an app, and a line for each change."""
+    if not deployment.previous:
+        outcome = "new"
+    elif deployment.previous == deployment.version:
+        outcome = "unchanged"
+    else:
+        outcome = f"replaces {deployment.previous}"
+    prefix = "dry run: " if dry_run else ""
+    echo(f"{prefix}app {deployment.name}: version {deployment.version} ({outcome})", err=err)
+    for change in deployment.changes:
+        line = f"  {change.action} {change.kind} {change.name}"
+        if change.detail:
+            line += f": {change.detail}"
+        echo(line, err=err)
+
+
+def _print_app(info: AppInfo) -> None:
+    print_fields(
+        [("app", info.name), ("project", info.project), ("version", info.version), ("active jobs", info.jobs)]
+    )
+    echo()
+    functions = [
+        (one.name + one.signature, one.kind, one.cron or "-", ", ".join(one.limits) or "-", one.target)
+        for one in info.functions
+    ]
+    print_table(("FUNCTION", "KIND", "CRON", "LIMITS", "CODE"), functions, wide=("CODE",))
+    echo()
+    versions = [
+        (one.id, when(one.deployed_at_ms), one.by or "-", terminal.size(one.size_bytes), one.jobs)
+        for one in info.versions
+    ]
+    print_table(("VERSION", "DEPLOYED", "BY", "SIZE", "ACTIVE"), versions)

@@ -1,0 +1,103 @@
+"""Imports a new version on an executor, before it becomes current."""
+
+import traceback
+from contextlib import suppress
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.client import starting
+from tiflow.client.connection import Connection
+from tiflow.client.job import Job
+from tiflow.errors import FailedPrecondition, InvalidArgument, RemoteError, TaskFailed, TiflowError
+from tiflow.python.discovery import Description, Found
+from tiflow.rpc import api
+from tiflow.rpc.own_task import own_task
+from tiflow.spec.apps import AppVersion
+from tiflow.spec.failures import describe
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import JobSpec, Millis, Program, Python
+from tiflow.spec.selectors import can_match, matches
+
+_FUNCTION = "tiflow.python.discovery:describe_app"
+_KEEP_MS = 3_600_000  #: long enough to read the logs of a check that has failed
+
+
+def find_functions(
+    client: Connection, app: str, project: str, version: AppVersion, timeout_ms: Millis
+) -> dict[str, Found]:
+    """Import the modules of a version in a job, and return their functions. The blobs must be in the cluster.
+
+    Raises:
+        InvalidArgument: The code cannot be imported. A note of the error has the traceback.
+        FailedPrecondition: No executor can run the job, or it has not ended in time.
+    """
+    _check_executors(client, app, version)
+    job = _start(client, app, project, version, timeout_ms)
+    try:
+        if job.wait(timeout_ms / 1_000).state == "succeeded":
+            description = msgpack.decode(job.result(), type=Description)
+            job.delete()
+        else:
+            description = _failure(job)
+    except TimeoutError:
+        raise FailedPrecondition(
+            f"app {app} was not deployed: timed out after {timeout_ms / 1_000:g} s waiting for an executor to import "
+            f"it; see `tiflow job get {job.id}`, or raise the timeout"
+        ) from None
+    finally:
+        with suppress(TiflowError):
+            job.cancel()
+    if description.error:
+        error = InvalidArgument(f"app {app} was not deployed: {description.error}")
+        if description.traceback:
+            error.add_note(description.traceback.rstrip())
+        raise error
+    return description.functions
+
+
+def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
+    selectors = tuple(filter(can_match, version.code.selectors))
+    alive = [one for one in client._masters.call(api.ListExecutors()) if one.state == "alive"]
+    if any(matches(selectors, executor.labels) for executor in alive):
+        return
+    reason = "no executor matches its selectors" if alive else "no executor is running"
+    raise FailedPrecondition(
+        f"app {app} was not deployed: a new version must be imported on an executor first, and {reason}; start one "
+        "with `tiflow executor`"
+    )
+
+
+def _start(client: Connection, app: str, project: str, version: AppVersion, timeout_ms: Millis) -> Job[bytes]:
+    assert isinstance(version.code.work, Python)
+    # With the program of the version, the process stays warm for the first call.
+    work = Python(_FUNCTION, version.code.work.path, program=Program(version.id))
+    group = replace(version.code, name="main", work=work, items=items_encode([list(version.modules)]))
+    spec = JobSpec(
+        "",
+        (group,),
+        priority=100,  # a fix must not wait behind the calls that it repairs
+        labels={"deploy": app},
+        job_timeout_ms=2 * timeout_ms,  # in case this process is killed
+        keep_ms=_KEEP_MS,
+        project=project,
+        is_call=True,
+    )
+
+    def request(id: str, token: str, at_ms: int) -> api.SubmitJob:
+        return api.SubmitJob(replace(spec, id=id), token, at_ms, own_task())
+
+    return starting.submit(client, "", request, "deploy")
+
+
+def _failure(job: Job[bytes]) -> Description:
+    """Describe why the job has failed before or during the imports, for example in `setup` or in a crash."""
+    hint = f"see `tiflow job logs {job.id}`"
+    try:
+        job.result()
+    except (TaskFailed, RemoteError) as error:
+        return Description(error=f"{error}; {hint}")
+    except Exception as error:  # noqa: BLE001  `setup` may raise anything
+        remote = traceback.format_exception(error.__cause__ or error)
+        return Description(error=f"{describe(error)}; {hint}", traceback="".join(remote))
+    return Description(error=f"the job {job.id} has failed; {hint}")

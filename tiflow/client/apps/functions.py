@@ -1,0 +1,90 @@
+"""Converts the functions that an executor has found in an app to the records of its version."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from msgspec import json, msgpack
+from msgspec.structs import replace
+
+from tiflow.client.apps.code import with_packages
+from tiflow.client.apps.settings import AppSettings
+from tiflow.client.shipping import ship
+from tiflow.client.shipping.uploads import Upload
+from tiflow.errors import InvalidArgument
+from tiflow.python.discovery import Found
+from tiflow.python.encoding import ARGUMENTS
+from tiflow.python.workflows import Arguments
+from tiflow.spec.apps import AppFunction, Timing
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, changed
+from tiflow.spec.items import items_encode
+from tiflow.spec.job_file import with_job_options
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
+from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, START, check_options, with_call_options
+
+_DEPLOYED_TASK = START._replace(name="a deployed task", options=START.options | frozenset(SCHEDULE_KINDS))
+#: the options that a deployed function cannot have, and what to do instead
+_REFUSED = {
+    "id": "each call has its own; pass it to options(id=...)",
+    "working_dir": "all calls run in a copy of the app's directory; remove it",
+    "inputs": "all calls get the files of the app; name further files in `inputs` of [tool.tiflow]",
+}
+
+
+def build_functions(settings: AppSettings, found: Mapping[str, Found], upload: Upload) -> dict[str, AppFunction]:
+    """Return the functions of a version. Raises InvalidArgument, and the errors of `upload`."""
+    functions = {}
+    for name, function in found.items():
+        try:
+            job = _job(settings, found, name, upload, 0)
+            timing = _timing(function, job)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{function.target}: {error}") from None
+        job = changed(job, lambda spec: replace(spec, project=upload.project))
+        options = json.encode(function.options | function.follow_ups, order="deterministic")
+        functions[name] = AppFunction(function.target, job, function.parameters, options, timing)
+    return functions
+
+
+def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: Upload, depth: int) -> JobSpec:
+    """Return a call of a function without arguments."""
+    if depth > DEPTH_MAX:
+        raise InvalidArgument(TOO_DEEP)
+    function = found[name]
+    for key, remedy in _REFUSED.items():
+        if key in function.options:
+            raise InvalidArgument(f"{key}: does not apply to a deployed function, because {remedy}")
+    if function.options.get("project", upload.project) != upload.project:
+        raise InvalidArgument(f"project = {function.options['project']}: must be {upload.project}, as for the app")
+    options = {key: value for key, value in function.options.items() if key != "output"}  # it is for `submit`
+    given = check_options(options, DEPLOY if function.is_workflow else _DEPLOYED_TASK)
+    deployed = f"{settings.name}/{name}"
+    work = Python(deployed, durable=function.is_workflow, deployed=deployed)  # `concurrency` is named after it
+    if function.is_workflow:
+        group = GroupSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
+    else:
+        group = GroupSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))
+    group = with_call_options(group, given, str(settings.root))
+    if group.packages and group.packages.file and not Path(group.packages.file).is_relative_to(settings.root):
+        raise InvalidArgument(f"packages = {given['packages']}: must be a relative path in the directory of the app")
+    group = with_packages(replace(group, work=replace(work, function=function.target)), settings, upload)
+    spec = JobSpec("", (), open=function.is_workflow, is_call=not function.is_workflow)
+    spec = ship.ship_job(with_job_options(spec, given, settings.root), upload)
+    follow_ups = {key: _job(settings, found, other, upload, depth + 1) for key, other in function.follow_ups.items()}
+    return replace(spec, groups=(group,), **follow_ups)
+
+
+def _timing(function: Found, job: JobSpec) -> Timing | None:
+    given = {key: function.options[key] for key in SCHEDULE_KINDS if key in function.options}
+    if not given:
+        return None
+    if "cron" not in given:
+        raise InvalidArgument(f"{next(iter(given))}: has no effect alone; add cron, or remove it")
+    for parameter in function.parameters:
+        if parameter.is_required:
+            raise InvalidArgument(
+                f'cron = "{given["cron"]}": a schedule passes no arguments, and the parameter {parameter.name} has no '
+                "default; give it a default, or remove cron"
+            )
+    if any(use.limit.key for use in job.groups[0].limits):
+        raise InvalidArgument("cron: a schedule passes no arguments, so the function cannot have a limit with a key")
+    return Timing(**given)

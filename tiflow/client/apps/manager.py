@@ -1,0 +1,117 @@
+"""The sub-client `client.apps`."""
+
+import os
+from datetime import timedelta
+
+from msgspec.structs import replace
+
+from tiflow.base import ids
+from tiflow.base.arguments import check_type
+from tiflow.base.values import duration_ms
+from tiflow.client.connection import Connection
+from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.rpc import api
+from tiflow.spec import names
+from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
+from tiflow.views.apps import AppInfo, Deployment
+
+
+class Apps:
+    """Deploys and manages apps. A name may begin with ``PROJECT:``.
+
+    Example::
+
+        print(client.apps.deploy("path/to/shop").changes)
+        client.apps.rollback("shop")
+    """
+
+    def __init__(self, client: Connection) -> None:
+        self._client = client
+
+    def deploy(
+        self,
+        directory: str | os.PathLike[str] = ".",
+        *,
+        project: str = "",
+        dry_run: bool = False,
+        timeout: float | str | timedelta = "10m",
+    ) -> Deployment:
+        """Make an app match its files, and return what has changed. This process does not import the app.
+
+        The new version is imported on an executor first. Then it becomes current, together with its schedules and
+        limits. If the files have not changed, nothing happens.
+
+        Args:
+            directory: The directory whose pyproject.toml has ``[tool.tiflow]``, or a directory below it.
+            project: Default: the project in ``[tool.tiflow]``, or the current project.
+            dry_run: Upload and import the version, and return what would change, without making it current.
+            timeout: How long to wait for the import, which includes the installation of packages.
+
+        Raises:
+            InvalidArgument: The settings or options are invalid, or the code cannot be imported. In that case, a note
+                of the error has the traceback.
+            FailedPrecondition: No executor has imported the version in time, or another deploy has come first.
+        """
+        from tiflow.client.apps import check, code, functions, settings
+
+        check_type("project", project, str)
+        timeout_ms = duration_ms(timeout, "timeout", 1, DAY_MS)
+        client, app = self._client, settings.read_settings(directory)
+        project = project or app.options.get("project") or client.project or DEFAULT_PROJECT
+        name = names.qualified(app.name, project)
+        try:
+            known = self.get(name)
+        except NotFound:
+            known = None
+        with client._new_upload(project) as upload:
+            version = code.ship_code(app, upload)
+            upload.flush()  # also for the current version, whose files may have been lost with their machines
+            if known is not None and known.version == version.id:
+                return Deployment(known.name, version.id, version.id)
+            found = check.find_functions(client, app.name, project, version, timeout_ms)
+            version = replace(version, functions=functions.build_functions(app, found, upload))
+            upload.flush()
+            replaces = known.revision if known else 0
+            return client._masters.call(api.DeployApp(name, version, ids.new_uid(client._rng), replaces, dry_run))
+
+    def get(self, name: str) -> AppInfo:
+        """Return an app with its functions and versions. Raises NotFound."""
+        check_type("name", name, str)
+        return self._client._masters.call(api.GetApp(name))
+
+    def rollback(self, name: str, version: str = "", *, dry_run: bool = False) -> Deployment:
+        """Make an earlier version current again, with its schedules and limits. Return what has changed.
+
+        Args:
+            version: The id of a version that `get` lists. Default: the version that was current before.
+            dry_run: Change nothing, and return what would change.
+
+        Raises:
+            NotFound: There is no such app or version.
+            FailedPrecondition: The app has only one version, or a deploy has come first.
+        """
+        check_type("version", version, str)
+        app = self.get(name)
+        if not version:
+            if len(app.versions) < 2:
+                raise FailedPrecondition(f"app {name} has no earlier version")
+            version = app.versions[1].id
+        token = ids.new_uid(self._client._rng)
+        return self._client._masters.call(api.RollbackApp(name, version, token, app.revision, dry_run))
+
+    def delete(self, name: str, *, force: bool = False) -> None:
+        """Delete an app with its versions and schedules.
+
+        Args:
+            force: Delete it even if some of its jobs have not ended. Calls that wait then fail.
+
+        Raises:
+            NotFound: There is no such app.
+            FailedPrecondition: The app has jobs that have not ended.
+        """
+        check_type("force", force, bool)
+        self._client._masters.call(api.DeleteApp(name, self.get(name).revision, force))
+
+    def list(self) -> list[AppInfo]:
+        """Return the apps of all projects that the caller can see, ordered by name."""
+        return list(self._client._masters.call(api.ListApps()))

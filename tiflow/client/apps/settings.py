@@ -1,0 +1,86 @@
+"""Reads the table `[tool.tiflow]` of a pyproject.toml."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tiflow.base.arguments import check_type
+from tiflow.base.toml import read_toml, suggest
+from tiflow.base.values import show
+from tiflow.errors import InvalidArgument
+from tiflow.spec.apps import check_app_name
+from tiflow.spec.options import START, check_options
+
+FILE_NAME = "pyproject.toml"
+MODULES_MAX = 1_000
+_OPTIONS = ("project", "setup", "env", "secrets", "packages", "selectors", "inputs")
+_KEYS = ("app", "modules", *_OPTIONS)
+_EXAMPLE = 'add a table [tool.tiflow] with app = "shop" and modules = ["shop.tasks"]'
+
+
+@dataclass(frozen=True)
+class AppSettings:
+    """The content of `[tool.tiflow]`."""
+
+    root: Path  #: the directory of the pyproject.toml
+    name: str
+    modules: tuple[str, ...]
+    options: dict[str, Any]  #: as `check_options` returns them
+
+
+def find_root(directory: str | os.PathLike[str]) -> Path | None:
+    """Return the nearest directory, from this one upwards, whose pyproject.toml has `[tool.tiflow]`.
+
+    Raises:
+        InvalidArgument: The directory does not exist, or a pyproject.toml cannot be read.
+    """
+    start = Path(directory).resolve()
+    if start.name == FILE_NAME:
+        start = start.parent
+    if not start.is_dir():
+        raise InvalidArgument(f"{os.fspath(directory)}: must be the directory of an app")
+    for candidate in (start, *start.parents):
+        if (candidate / FILE_NAME).is_file() and _table(candidate) is not None:
+            return candidate
+    return None
+
+
+def read_settings(directory: str | os.PathLike[str]) -> AppSettings:
+    """Return the settings of the app to which a directory belongs. Raises InvalidArgument."""
+    root = find_root(directory)
+    if root is None:
+        raise InvalidArgument(f"no {FILE_NAME} in {Path(directory).resolve()} or above describes an app; {_EXAMPLE}")
+    try:
+        return _parse(root, _table(root))
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{root / FILE_NAME}: [tool.tiflow]: {error}") from None
+
+
+def _table(root: Path) -> Any:
+    tools = read_toml(str(root / FILE_NAME), "path").get("tool")
+    if not isinstance(tools, dict):
+        return None
+    return tools.get("tiflow")
+
+
+def _parse(root: Path, table: Any) -> AppSettings:
+    if not isinstance(table, dict):
+        raise InvalidArgument(f"must be a table; {_EXAMPLE}")
+    for key, value in table.items():
+        if key not in _KEYS:
+            raise InvalidArgument(f"unknown key {key} = {show(value)}; {suggest(key, _KEYS)}")
+    for key in ("app", "modules"):
+        if not table.get(key):
+            raise InvalidArgument(f"{key}: is missing; {_EXAMPLE}")
+    check_type("app", table["app"], str)
+    check_app_name("app", table["app"])
+    check_type("modules", table["modules"], list[str])
+    if len(table["modules"]) > MODULES_MAX:
+        raise InvalidArgument(f"modules: must have at most {MODULES_MAX} entries; split the app")
+    for module in table["modules"]:
+        if not all(map(str.isidentifier, module.split("."))) or module.endswith(".py"):
+            raise InvalidArgument(f'modules: {show(module)} must be a name as after `import`, such as "shop.tasks"')
+    check_type("inputs", table.get("inputs", []), list[str])
+    options = check_options({key: table.get(key) for key in _OPTIONS}, START)
+    return AppSettings(root, table["app"], tuple(sorted(set(table["modules"]))), options)

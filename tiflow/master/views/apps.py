@@ -1,0 +1,114 @@
+"""Converts apps to the values that clients see, and compares their versions."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from msgspec import json
+
+from tiflow.base import terminal
+from tiflow.sched.state.model import App
+from tiflow.sched.state.tables import Tables
+from tiflow.spec import packages
+from tiflow.spec.apps import AppFunction, AppVersion, schedule_name
+from tiflow.spec.limits import LimitSpec
+from tiflow.spec.signatures import signature_text
+from tiflow.views.apps import AppInfo, Change, FunctionInfo, VersionInfo
+
+
+def app_info(state: Tables, app: App) -> AppInfo:
+    current, jobs = app.current.version, state.app_jobs.get(app.name, {})
+    versions = tuple(
+        VersionInfo(one.version.id, one.at_ms, one.by, _size_bytes(one.version), jobs.get(one.version.id, 0))
+        for one in app.releases
+    )
+    functions = tuple(_function_info(name, current.functions[name]) for name in sorted(current.functions))
+    return AppInfo(app.name, app.project, current.id, app.current.revision, functions, versions, sum(jobs.values()))
+
+
+def _function_info(name: str, function: AppFunction) -> FunctionInfo:
+    return FunctionInfo(
+        name,
+        _kind(function),
+        function.target,
+        signature_text(function.parameters),
+        function.timing.cron if function.timing else "",
+        tuple(use.limit.name for use in function.job.groups[0].limits),
+    )
+
+
+def _kind(function: AppFunction) -> str:
+    return "workflow" if function.is_workflow else "task"
+
+
+def _size_bytes(version: AppVersion) -> int:
+    return sum(attachment.blob.size_bytes for attachment in version.code.attachments)
+
+
+class _Part(NamedTuple):
+    """Something that a version declares."""
+
+    text: str  #: its description for people
+    content: Any  #: what is compared. The names of the entries of a dict that differ are shown instead of `text`
+
+
+def changes(app: str, old: AppVersion | None, new: AppVersion) -> tuple[Change, ...]:
+    """Return what a version adds, changes and removes. `app` is the name of the app without its project."""
+    before = dict(_parts(app, old)) if old else {}
+    after = dict(_parts(app, new))
+    found = []
+    for key in sorted(before | after):
+        if key not in before:
+            found.append(Change("add", *key, after[key].text))
+        elif key not in after:
+            found.append(Change("remove", *key))
+        elif before[key].content != after[key].content:
+            found.append(Change("change", *key, _difference(before[key], after[key])))
+    return tuple(found)
+
+
+def _difference(old: _Part, new: _Part) -> str:
+    if isinstance(new.content, Mapping):
+        keys = old.content | new.content
+        return ", ".join(key for key in keys if old.content.get(key) != new.content.get(key))
+    if old.text == new.text:
+        return new.text
+    return f"{old.text} -> {new.text}"
+
+
+def _parts(app: str, version: AppVersion) -> Iterator[tuple[tuple[str, str], _Part]]:
+    """Yield the kind and the name of each part of a version, with the part."""
+    for name, function in version.functions.items():
+        content = {"kind": _kind(function), "module": function.target, "parameters": function.parameters}
+        text = _kind(function) + signature_text(function.parameters)
+        yield ("function", name), _Part(text, content | json.decode(function.options))
+        if timing := function.timing:
+            text = f"{timing.cron} ({timing.timezone}, overlap {timing.overlap}, missed {timing.missed})"
+            yield ("schedule", schedule_name(app, name)), _Part(text, timing)
+    for limit in version.limits():
+        yield ("limit", limit.name), _Part(_limit_text(limit), limit)
+    code = version.code
+    files = [attachment for attachment in code.attachments if attachment.role != "packages"]
+    env = {name: value for name, value in code.env.items() if name != "TIFLOW_APP"}
+    settings = {
+        "files": _Part(terminal.size(_size_bytes(version)), files),
+        "env": _Part(", ".join(env), env),
+        "secrets": _Part(", ".join(code.secrets), code.secrets),
+        "setup": _Part(code.setup, code.setup),
+        "selectors": _Part(", ".join(selector.key for selector in code.selectors), code.selectors),
+    }
+    if code.packages is not None:
+        settings["packages"] = _Part(packages.describe(code.packages), (code.packages, packages.files_of(code)))
+    for name, part in settings.items():
+        if part.content:
+            yield ("setting", name), part
+
+
+def _limit_text(limit: LimitSpec) -> str:
+    parts = []
+    if limit.concurrency:
+        parts.append(f"concurrency {limit.concurrency}")
+    if limit.rate is not None:
+        parts.append(f"{limit.rate.count} starts in {limit.rate.window_ms / 1_000:g} s")
+    if limit.key:
+        parts.append(f"per {limit.key}")
+    return ", ".join(parts)

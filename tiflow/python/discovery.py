@@ -1,0 +1,136 @@
+"""Finds the tasks and workflows in the modules of an app.
+
+`tiflow deploy` runs `describe_app` as a task with the code, packages and variables of the new version. So the machine
+that deploys never imports the app, and a version that does not import on an executor never becomes current.
+"""
+
+import importlib
+import pkgutil
+from collections.abc import Iterable, Iterator
+from types import ModuleType
+from typing import Any
+
+from msgspec import Struct, msgpack
+
+from tiflow.errors import InvalidArgument
+from tiflow.python import running
+from tiflow.python.runner import Function
+from tiflow.python.signatures import parameters_of
+from tiflow.python.workflows import is_workflow
+from tiflow.spec.failures import describe, traceback_of
+from tiflow.spec.model import JobSpec
+from tiflow.spec.options import FOLLOW_UPS, plain
+from tiflow.spec.signatures import Parameter
+
+
+class Found(Struct, frozen=True):
+    """The description of a task or a workflow."""
+
+    target: str  #: module:qualified.name
+    is_workflow: bool
+    parameters: tuple[Parameter, ...]
+    options: dict[str, Any]  #: as a job file would have them, without `follow_ups`
+    follow_ups: dict[str, str]  #: the names of the workflows in `on_failure` and `on_success`
+
+
+class Description(Struct, frozen=True):
+    """The functions of an app by name, or why there are none."""
+
+    functions: dict[str, Found] = {}
+    error: str = ""
+    traceback: str = ""
+
+
+def describe_app(modules: list[str]) -> bytes:
+    """Import the modules of an app, and return a `Description` in msgpack."""
+    for name in modules:
+        try:
+            with running.importing():
+                importlib.import_module(name)
+        except (Exception, SystemExit) as error:  # noqa: BLE001  the user's code may raise anything
+            reason = f"module {name} cannot be imported: {describe(error)}"
+            return msgpack.encode(Description(error=reason, traceback=traceback_of(error)))
+    try:
+        functions = {name: _describe(function) for name, function in find_functions(modules).items()}
+    except (InvalidArgument, TypeError) as error:
+        return msgpack.encode(Description(error=str(error)))
+    return msgpack.encode(Description(functions))
+
+
+def find_functions(modules: Iterable[str]) -> dict[str, Function]:
+    """Import modules, and return their tasks and workflows, and the workflows that follow these, by name.
+
+    Raises:
+        InvalidArgument: Two functions have the same name, or a module has none.
+        TypeError: A function has a decorator above the one of tiflow.
+    """
+    pending = []
+    for name in modules:
+        own = list(_functions_in(importlib.import_module(name)))
+        if not own:
+            raise InvalidArgument(
+                f"modules: {name} defines no task or workflow; put @tiflow.task or @tiflow.workflow above a function "
+                "at its top level, or remove the module from the list"
+            )
+        pending += own
+    found: dict[str, Function] = {}
+    while pending:
+        function = pending.pop()
+        known = found.get(function.__name__)
+        if known is None:
+            function.check_outermost()
+            found[function.__name__] = function
+            pending += _follow_ups(function).values()
+        elif _target(known) != _target(function):
+            raise InvalidArgument(
+                f"{_target(function)} and {_target(known)} would both be deployed as {function.__name__}; rename one "
+                "of them"
+            )
+        elif known.explicit_options != function.explicit_options:
+            raise InvalidArgument(
+                f"{_target(function)} would be deployed twice with different options; set them in its decorator"
+            )
+    return dict(sorted(found.items()))
+
+
+def _functions_in(module: ModuleType) -> Iterator[Function]:
+    """Yield the functions that a module or its submodules define. Those that it imports from elsewhere are left out,
+    because their schedules would otherwise run in each app that imports them."""
+    for value in list(vars(module).values()):
+        if hasattr(type(value), "tiflow_task"):  # the task of another framework, such as Django
+            value = value.tiflow_task
+        if not issubclass(type(value), Function):  # isinstance would evaluate lazy objects
+            continue
+        if isinstance(value.target, Function):  # `value` may be a copy with other options
+            value = value.target
+            if not f"{value.__module__}.".startswith(f"{module.__name__}."):
+                continue
+        yield value
+
+
+def _follow_ups(function: Function) -> dict[str, Function]:
+    options = function.explicit_options
+    return {key: options[key] for key in FOLLOW_UPS if is_workflow(options.get(key))}
+
+
+def _target(function: Function) -> str:
+    return f"{function.__module__}:{function.__qualname__}"
+
+
+def _describe(function: Function) -> Found:
+    target = _target(function)
+    try:
+        imported = pkgutil.resolve_name(target)
+    except (ValueError, AttributeError, ImportError):
+        raise InvalidArgument(
+            f"{target}: workers cannot import it by this name; define it with `def` at the top level of its module"
+        ) from None
+    follow_ups = {key: workflow.__name__ for key, workflow in _follow_ups(function).items()}
+    options = {key: plain(value) for key, value in function.explicit_options.items() if key not in follow_ups}
+    for key in FOLLOW_UPS:
+        if isinstance(options.get(key), JobSpec) or callable(options.get(key)):
+            raise InvalidArgument(
+                f"{target}: {key}: in an app, it must be a workflow, a URL, a command or the path of a job file"
+            )
+    signed = imported if isinstance(function.function, str) else function
+    return Found(target, function.is_workflow, parameters_of(signed), options, follow_ups)
