@@ -20,7 +20,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
-from tiflow.spec.options import CALL_KINDS
+from tiflow.spec.options import CALL_KINDS, SCHEDULE_KINDS
 from tiflow.spec.steps import WAIT_MS_MAX
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional and keyword arguments of one call
@@ -65,6 +65,11 @@ class Function:
     @property
     def _origin(self) -> "Function":
         return self._wrapped if isinstance(self._wrapped, Function) else self
+
+    @property
+    def run_options(self) -> dict[str, Any]:
+        """The options that were given, without those of the schedule, which only a deploy uses."""
+        return {name: value for name, value in self.explicit_options.items() if name not in SCHEDULE_KINDS}
 
     @property
     def function(self) -> Callable[..., Any] | str:

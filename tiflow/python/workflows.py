@@ -16,7 +16,7 @@ from tiflow.python.runner import Function
 from tiflow.spec.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
-from tiflow.spec.options import SCHEDULE_KINDS, WORKFLOW, check_options, plain
+from tiflow.spec.options import WORKFLOW, check_options, plain
 from tiflow.spec.steps import NEEDS_MAX, Data
 
 PLAIN_BYTES_MAX = 4 << 10
@@ -130,7 +130,7 @@ def is_workflow(value: object) -> TypeGuard[Function]:
 
 def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
     """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
-    options = {name: value for name, value in workflow.explicit_options.items() if name not in SCHEDULE_KINDS}
+    options = workflow.run_options
     jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
     given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
     return with_own_limit(given, workflow)

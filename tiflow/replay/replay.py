@@ -70,11 +70,11 @@ class Replay:
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master = self._attempt.spec
-        if not _LOCAL_OPTIONS.issuperset(function.explicit_options) or master.isolated or master.ulimits != Ulimits():
+        if not _LOCAL_OPTIONS.issuperset(function.run_options) or master.isolated or master.ulimits != Ulimits():
             return self._submit(function, args, kwargs).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
-            options = function.explicit_options
+            options = function.run_options
             self._call_here(spec, callable_of(function), check_options(options, STEP), (args, kwargs))
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
@@ -134,7 +134,7 @@ class Replay:
 
     def _submit(self, task: Function, args: Any, kwargs: Any) -> StepFuture:
         function = callable_of(task)
-        options = with_own_limit(check_options(task.explicit_options, STEP), task)
+        options = with_own_limit(check_options(task.run_options, STEP), task)
         keys = KeyReader(task, options).keys(args, kwargs)
         spec = self._next(CALL, task, args, kwargs)
         if (known := self.ledger.steps.get(spec.number)) is not None:

@@ -27,6 +27,7 @@ from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
+from tiflow.spec.apps import AppVersion
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.v1 import tiflow_pb2 as public
 
@@ -42,10 +43,11 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
+    "|GetApp|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|CloseGroups|CancelTasks|RenewClient"
-    "|WatchCalls|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember|SetLimit",
+    "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember|SetLimit",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|RotateSecretKey|Report(Master|Executor)",
@@ -382,7 +384,7 @@ def schedule(name: str, project: str) -> api.CreateSchedule:
 
 def about(kind: Any, objects: dict[str, Any]) -> bytes:
     """Return a request for these objects; b"" if the method takes none of them."""
-    objects = objects | ({"name": "red:theirs"} if "Schedule" in kind.__name__ else {})
+    objects = objects | ({"name": "red:theirs"} if re.search("Schedule|App$", kind.__name__) else {})
     own = {name: value for name, value in objects.items() if name in kind.__struct_fields__}
     if not own or re.search("Token|Secret", kind.__name__):
         return b""
@@ -390,5 +392,5 @@ def about(kind: Any, objects: dict[str, Any]) -> bytes:
         return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
     if kind is api.AddGroups:
         own["groups"] = (GROUP,)
-    examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP}
+    examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP, AppVersion: AppVersion("0" * 12, GROUP)}
     return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))

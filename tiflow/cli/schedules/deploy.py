@@ -36,7 +36,7 @@ from tiflow.views.records import ScheduleInfo
 def deploy(path: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
     """Deploy an app, or a job file with a schedule.
 
-    Without PATH, or with a directory, this deploys the app that [tool.tiflow] describes in the nearest pyproject.toml.
+    Without PATH, or with a directory, this deploys the app of [tool.tiflow] in the nearest pyproject.toml.
     The files are uploaded and imported on an executor. Then the new version becomes current, and its functions,
     schedules and limits replace those of the old one. --dry-run does everything except this last step.
 

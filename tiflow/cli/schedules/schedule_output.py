@@ -8,7 +8,7 @@ from tiflow.cli.job.text import took
 from tiflow.errors import InvalidArgument
 from tiflow.views.records import ScheduleInfo
 
-_WIDE = ("OVERLAP", "MISSED", "VERSION")
+_WIDE = ("OVERLAP", "MISSED", "APP")
 
 
 def print_schedules(schedules: Iterable[ScheduleInfo]) -> None:
@@ -17,15 +17,15 @@ def print_schedules(schedules: Iterable[ScheduleInfo]) -> None:
         [
             (
                 one.name,
-                one.cron or "-",
-                one.timezone if one.cron else "-",
-                "paused" if one.paused else when(one.next_at_ms) if one.cron else "on request",
+                one.cron,
+                one.timezone,
+                "paused" if one.paused else when(one.next_at_ms),
                 when(one.last_at_ms),
-                sum(run.ended_at_ms is None for run in one.runs) if one.cron or one.runs else "-",
+                sum(run.ended_at_ms is None for run in one.runs),
                 one.runs[0].state if one.runs else "-",
                 one.overlap,
                 one.missed,
-                one.version or "-",
+                one.app or "-",
                 one.note or "-",
             )
             for one in schedules
@@ -39,10 +39,10 @@ def print_schedule(info: ScheduleInfo) -> None:
     print_fields(
         [
             ("name", info.name),
-            ("version", info.version),
-            ("cron", f"{info.cron} ({info.timezone})" if info.cron else ""),
-            ("overlap", info.cron and info.overlap),
-            ("missed", info.cron and info.missed),
+            ("app", info.app),
+            ("cron", f"{info.cron} ({info.timezone})"),
+            ("overlap", info.overlap),
+            ("missed", info.missed),
             ("on-failure", info.on_failure),
             ("on-success", info.on_success),
             ("next", times if times and not info.paused else next_run(info)),
@@ -62,8 +62,6 @@ def print_schedule(info: ScheduleInfo) -> None:
 def next_run(info: ScheduleInfo) -> str:
     if info.paused:
         return "paused"
-    if not info.cron:
-        return f"on request: tiflow job run {info.name}"
     if info.next_at_ms is None:
         return "no further times"
     return f"next at {in_zone(info.next_at_ms, info)}"

@@ -82,8 +82,8 @@ def _timing(function: Found, job: JobSpec) -> Timing | None:
     for parameter in function.parameters:
         if parameter.is_required:
             raise InvalidArgument(
-                f'cron = "{given["cron"]}": a schedule passes no arguments, and the parameter {parameter.name} has no '
-                "default; give it a default, or remove cron"
+                f'cron = "{given["cron"]}": a schedule passes no arguments, and the parameter {parameter.name} has '
+                "no default; give it a default, or remove cron"
             )
     if any(use.limit.key for use in job.groups[0].limits):
         raise InvalidArgument("cron: a schedule passes no arguments, so the function cannot have a limit with a key")

@@ -54,8 +54,8 @@ class ClusterRunner:
                 f"{name}.start(...) or {name}.start_map(...), or submit from a workflow"
             )
         options = {}
-        if function.explicit_options:
-            options = check_options(function.explicit_options, SUBMIT)
+        if function.run_options:
+            options = check_options(function.run_options, SUBMIT)
         options["labels"] = {"function": function.__name__[:LABEL_CHARS_MAX], **options.get("labels", {})}
         return self.send(self.queue, function, callable_of(function), options, calls)
 
@@ -178,10 +178,10 @@ class ClusterRunner:
             return named.start(*args, **kwargs)
         if function.is_workflow:
             return workflow_submission.submit(self.client, function, args, kwargs)
-        return starting.start_call(self.client, function.target, args, kwargs, function.explicit_options)
+        return starting.start_call(self.client, function.target, args, kwargs, function.run_options)
 
     def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Any:
         named = by_name.named_function(self.client, function)
         if named is not None:
             return named.start_map(*iterables, **kwargs)
-        return starting.start_map(self.client, function.target, iterables, kwargs, function.explicit_options)
+        return starting.start_map(self.client, function.target, iterables, kwargs, function.run_options)

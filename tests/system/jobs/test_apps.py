@@ -1,0 +1,184 @@
+"""Apps as users deploy, inspect, roll back and delete them."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.types import Deployment
+
+pytestmark = pytest.mark.tier(2)
+
+WORD = "@tiflow.task\ndef word(): return {!r}\n"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=1, slots=4) as cluster:
+        yield cluster
+
+
+def changes(deployment: Deployment) -> list[str]:
+    return [f"{one.action} {one.kind} {one.name}" for one in deployment.changes]
+
+
+def test_an_app_is_deployed_from_a_subfolder_with_its_data_but_not_its_secrets(cluster: Cluster, tmp_path: Path):
+    code = """
+import os, pathlib
+from common.text import TITLE
+
+@tiflow.task
+def report():
+    files = sorted(str(path) for path in pathlib.Path().rglob("*") if path.is_file() and path.suffix != ".pyc")
+    return TITLE, os.environ["MODE"], files
+"""
+    settings = 'env = { MODE = "fast" }\ninputs = ["model.bin"]'
+    versions = []
+    for checkout in ("one", "deeper/two"):
+        root = write_app(tmp_path / checkout, code, app="folder", module="flows.report", settings=settings)
+        files = {"common/text.py": 'TITLE = "sales"', "data.txt": "", ".gitignore": "*.bin\n", "model.bin": "m"}
+        private = dict.fromkeys((".env", "db.sqlite3", "app.log", "other.bin", "venv/pyvenv.cfg"), checkout)
+        for name, text in (files | private).items():
+            (root / name).parent.mkdir(exist_ok=True)
+            (root / name).write_text(text)
+        (root / f"cache-{len(checkout)}").mkdir()
+        done = cluster.cli("deploy", str(root / "flows"), "--json", check=True)
+        assert "not deployed: app.log, db.sqlite3" in done.stderr
+        versions.append(json.loads(done.stdout))
+
+    first, second = versions
+    assert (second["version"], second["previous"], second["changes"]) == (first["version"], first["version"], [])
+    title, mode, sent = cluster.client().function("folder/report").start().result()
+    assert (title, mode, sent) == ("sales", "fast", sorted([*files, "flows/report.py", "pyproject.toml"]))
+    assert Http.of(cluster)("GET", "apps/folder")["version"] == first["version"]
+
+
+def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = "@tiflow.task(cron='* * * * * *')\ndef tick(): return {!r}\n@tiflow.workflow(cron='@daily')\ndef {}(): ..."
+    client.apps.deploy(write_app(tmp_path, code.format("old", "send"), app="billing"))
+    assert client.job(eventually(lambda: client.schedules.get("billing.tick").runs)[0].id).result() == "old"
+    client.schedules.pause("billing.tick")
+    write_app(tmp_path, code.format("new", "mail"), app="billing", settings='env = { A = "b" }')
+
+    planned = client.apps.deploy(tmp_path, dry_run=True)
+    assert client.apps.get("billing").version == planned.previous
+    assert client.apps.deploy(tmp_path) == planned
+
+    assert changes(planned) == [
+        "add function mail",
+        "remove function send",
+        "add schedule billing.mail",
+        "remove schedule billing.send",
+        "add setting env",
+        "change setting files",
+    ]
+    schedules = {one.name: one.paused for one in client.schedules.list() if one.app == "billing"}
+    assert schedules == {"billing.mail": False, "billing.tick": True}
+    assert client.schedules.trigger("billing.tick").result() == "new"
+    with pytest.raises(FailedPrecondition, match="belongs to the app billing"):
+        client.schedules.delete("billing.mail")
+
+
+def test_a_removed_hook_stops_firing(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = "@tiflow.workflow\ndef publish(): return 'published'\n@tiflow.workflow({})\ndef build(): ..."
+    client.apps.deploy(write_app(tmp_path, code.format("on_success=publish"), app="hooks"))
+    follow_up = client.function("hooks/build").start().wait().follow_up
+    assert client.job(follow_up.id).result() == "published"
+
+    deployment = client.apps.deploy(write_app(tmp_path, code.format(""), app="hooks"))
+
+    assert deployment.changes[0].detail == "on_success"
+    assert client.function("hooks/build").start().wait().follow_up is None
+
+
+def test_limits_follow_the_code_and_stay_paused(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = (
+        "@tiflow.task(concurrency=1, limit=tiflow.Limit('mail', concurrency={}, key='to'))\ndef send(to): return to"
+    )
+    first = client.apps.deploy(write_app(tmp_path, code.format(2), app="post"))
+    assert {"add limit mail", "add limit post/send"} < set(changes(first))
+    assert client.function("post/send").start("ada").result() == "ada"
+    client.limits.set("mail", paused=True)
+
+    assert "change limit mail" in changes(client.apps.deploy(write_app(tmp_path, code.format(3), app="post")))
+
+    (limit,) = (one for one in client.limits.list() if one.name == "mail")
+    assert (limit.concurrency, limit.paused) == (3, True)
+
+
+@pytest.mark.parametrize(
+    ("code", "settings", "message"),
+    [
+        ("x = 1\nimport missing", "", 'tasks.py", line 3'),
+        ("def start(): raise ValueError('no database')", 'setup = "tasks:start"', "ValueError: no database"),
+        ("import os; os._exit(3)", "", "was not deployed"),
+        ("", "", "defines no task or workflow"),
+        ("@tiflow.task(cron='@daily')\ndef f(x): ...", "", "the parameter x has no default"),
+        ("@tiflow.task(cron='61 * * * *')\ndef f(): ...", "", "cron"),
+        ("f = tiflow.task(lambda: 1)", "", "cannot import it by this name"),
+        (WORD.format("eager") + "word.start()", "", "was not deployed"),
+        (WORD.format("new"), 'selectors = ["gpu"]', "no executor matches"),
+        (WORD.format("new"), 'module = "x"', "did you mean modules?"),
+    ],
+)
+def test_a_broken_version_does_not_become_current(
+    cluster: Cluster, tmp_path: Path, code: str, settings: str, message: str
+):
+    client = cluster.client()
+    good = client.apps.deploy(write_app(tmp_path, WORD.format("good"), app="broken")).version
+    write_app(tmp_path, code, app="broken", settings=settings)
+
+    with pytest.raises((InvalidArgument, FailedPrecondition)) as refusal:
+        client.apps.deploy(tmp_path)
+
+    assert message in "\n".join([str(refusal.value), *getattr(refusal.value, "__notes__", ())])
+    assert client.apps.get("broken").version == good
+
+
+def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    old, new = (client.apps.deploy(write_app(tmp_path, WORD.format(word), app="back")).version for word in "ab")
+
+    assert f"version {old} (replaces {new})" in cluster.cli("app", "rollback", "back", check=True).stdout
+    assert client.function("back/word").start().result() == "a"
+    waiting = client.function("back/word").options(delay="1h").start()
+    with pytest.raises(FailedPrecondition, match="jobs that have not ended"):
+        client.apps.delete("back")
+    client.apps.delete("back", force=True)
+
+    waiting.cancel()
+    with pytest.raises(NotFound):
+        client.apps.get("back")
+
+
+def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
+    root, log = write_app(tmp_path / "app", WORD.format("a")), tmp_path / "output"
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("TIFLOW_", "XDG_"))}
+    argv = [sys.executable, "-m", "tiflow", "dev", "--temporary", "--masters=1", "--executors=1", "--port-base=0"]
+    with (
+        log.open("w") as output,
+        subprocess.Popen(argv, cwd=root, env=env | {"HOME": str(tmp_path)}, stdout=output, stderr=output) as dev,
+    ):
+        try:
+            eventually(lambda: "(new)" in log.read_text())
+            (root / "export.csv").write_text("written by the app")
+            write_app(root, "import missing")
+            eventually(lambda: "was not deployed" in log.read_text())
+            write_app(root, WORD.format("b"))
+            eventually(lambda: "(replaces " in log.read_text())
+        finally:
+            dev.terminate()
+
+    assert log.read_text().count("app shop: version") == 2
+    assert "line 2, in <module>" in log.read_text()
