@@ -15,6 +15,7 @@ from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.views import attempts, diagnosis, overview, records
+from tiflow.views.apps import AppInfo, Deployment
 from tiflow.views.events import ClusterEvent
 
 FILES = {
@@ -22,7 +23,8 @@ FILES = {
     "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nretries = 0',
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
     "long.toml": 'type = "fake"\n[config]\nworker-count = 1',
-    "asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
+    "app/pyproject.toml": '[tool.tiflow]\napp = "shop"\nmodules = ["asking"]',
+    "app/asking.py": "import tiflow\n@tiflow.workflow\ndef ask(name): return tiflow.signal(name).result()",
 }
 
 
@@ -67,8 +69,10 @@ LINES = (
     Line("job signal long workers", records.MemberReply),
     Line("job update long long.toml", records.JobChange),
     Line("job retry long", _Job),
-    Line("deploy asking.py", list[records.Deployment]),
-    Line("job run -d ask answer --id asked", StartedJob),
+    Line("deploy app", Deployment),
+    Line("app list", list[AppInfo]),
+    Line("app get shop", AppInfo),
+    Line("job run -d shop/ask answer --id asked", StartedJob),
     Line("job signal asked answer 42", SentSignal),
     Line("job get asked long", list[attempts.JobDetails]),
     Line("status", overview.ClusterOverview),
@@ -77,7 +81,9 @@ LINES = (
     Line("job cancel --all --search stuck --dry-run", list[_Job]),
     Line("job cancel stuck long", list[_Job]),
     Line("job delete copy", records.DeletedJob),
-    Line("deploy job.toml --id nightly --cron @daily", list[records.Deployment]),
+    Line("deploy job.toml --id nightly --cron @daily", _Schedule),
+    Line("app rollback shop {version}", Deployment),
+    Line("app delete shop --force", Deleted),
     Line("schedule trigger nightly", StartedJob),
     Line("schedule list", list[_Schedule]),
     Line("schedule get nightly", _Schedule),
@@ -138,9 +144,12 @@ def prepared(cluster: Cluster) -> Iterator[tuple[Line, list[str]]]:
     """Yield each line with its arguments when the cluster is ready for it. The caller must run it."""
     client = cluster.client()
     for name, text in FILES.items():
+        (cluster.directory / name).parent.mkdir(exist_ok=True)
         (cluster.directory / name).write_text(text)
     for line in LINES:
         text = line.text
+        if "{version}" in text:
+            text = text.format(version=client.apps.get("shop").version)
         if "{token}" in text:
             text = text.format(token=next(one.id for one in client.tokens.list() if one.name == "ada"))
         if text.startswith("job signal long"):

@@ -52,8 +52,7 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
 
 def test_a_deployment_replaces_the_settings_and_keeps_the_runs_and_the_pause(cluster: Cluster):
     def deploy(options: str = "") -> dict:
-        (done,) = json.loads(cluster.cli("deploy", "s.toml", "--json", *options.split(), check=True).stdout)
-        return done["schedule"]
+        return json.loads(cluster.cli("deploy", "s.toml", "--json", *options.split(), check=True).stdout)
 
     client, file = cluster.client(), cluster.directory / "s.toml"
     file.write_text('argv = ["true"]\nproject = "research"\ncron = "@yearly"\noverlap = "allow"')

@@ -20,6 +20,7 @@ from tests.support.plugins import write_plugin
 from tests.support.rest import WAITS, Http
 from tests.system.dashboard.browser import DESKTOP, PROGRAM, Person, chromium
 from tests.system.dashboard.proxy import proxy
+from tiflow.client.workflows.submission import submit
 
 pytestmark = pytest.mark.skipif(not PROGRAM and os.environ.get("CI") != "true", reason="chromium is not installed")
 #: then only events can change a page
@@ -410,7 +411,7 @@ def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: 
         return tiflow.task(repr)(tiflow.signal("<b>approved").result(timeout="3d"))
 
     client = cluster.client()
-    job = client.function(client.deploy(approval).name).start()
+    job = submit(client, approval, (), {})
     person.opens(f"jobs/{job.id}", "Waits for step 1", "signal <b>approved*Waiting")
     person.finds_it_accessible()
     person.chooses("Signal…")

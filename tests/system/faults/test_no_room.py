@@ -55,10 +55,9 @@ def test_values_wait_for_room_on_the_disks_without_their_slots(new_cluster: NewC
     cluster = new_cluster(masters=1, executors=1, slots=2, master_config=CONFIG, patches=patches)
     client, (export, _) = cluster.client(), workflows(log)
     client.projects.set("other")
-    client.deploy(export)
     full.touch()
     jobs = {
-        name: client.function("export").start(name, 100_000, submits=name == "task")
+        name: submit(client, export, (name, 100_000), {"submits": name == "task"})
         for name in ("call", "task", "gone")
     }
     for job in jobs.values():

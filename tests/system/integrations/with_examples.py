@@ -130,8 +130,10 @@ def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: 
             local = LocalCluster()
             stack.callback(local.terminate)
             environment["TIFLOW_MASTER_ADDRS"] = local.address
-            assert python("-m tiflow deploy nightly_tiflow.py") == 0
-            start = partial(python, "-m tiflow schedule trigger nightly")
+            settings = '[tool.tiflow]\napp = "etl"\nmodules = ["nightly_tiflow"]\n'
+            (tmp_path / "pyproject.toml").write_text(settings)
+            assert python("-m tiflow deploy") == 0
+            start = partial(python, "-m tiflow schedule trigger etl.nightly")
         elif tool == "prefect":
             server = popen([sys.executable, "nightly_prefect.py"], cwd=tmp_path, env=environment)
             stack.callback(server.wait, 60)

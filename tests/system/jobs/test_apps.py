@@ -92,13 +92,16 @@ def test_a_removed_hook_stops_firing(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     code = "@tiflow.workflow\ndef publish(): return 'published'\n@tiflow.workflow({})\ndef build(): ..."
     client.apps.deploy(write_app(tmp_path, code.format("on_success=publish"), app="hooks"))
-    follow_up = client.function("hooks/build").start().wait().follow_up
+    build = client.function("hooks/build").start()
+    follow_up = eventually(lambda: build.info().follow_up)
     assert client.job(follow_up.id).result() == "published"
 
     deployment = client.apps.deploy(write_app(tmp_path, code.format(""), app="hooks"))
 
     assert deployment.changes[0].detail == "on_success"
-    assert client.function("hooks/build").start().wait().follow_up is None
+    build = client.function("hooks/build").start()
+    assert build.wait().state == "succeeded"
+    assert build.info().follow_up is None
 
 
 def test_limits_follow_the_code_and_stay_paused(cluster: Cluster, tmp_path: Path):

@@ -19,6 +19,7 @@ from tests.support.calls import spec_of, steps_of
 from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
+from tiflow.client.workflows.submission import submit
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.metadata import FORWARDED, ON_BEHALF
@@ -247,8 +248,7 @@ def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(call
     def private(word: str) -> None:
         tiflow.task(len).submit(tiflow.signal("word").result()).result()
 
-    submitter.deploy(private)
-    job = submitter.function("private").start("hunter2")
+    job = submit(submitter, private, ("hunter2",), {})
     job.signal("word", "hunter2")
     job.result()
 

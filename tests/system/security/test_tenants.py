@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import steps_of
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.rest import WAITS, Http
@@ -120,29 +121,34 @@ def test_a_submission_token_of_one_project_does_not_affect_another(projects: tup
 
 
 def test_deployed_functions_with_their_children_and_follow_ups_stay_in_their_project(
-    admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant
+    admin: tiflow.Client, projects: tuple[str, str], tenant: Tenant, tmp_path: Path
 ):
-    @tiflow.workflow
-    def child() -> str:
-        return os.environ["TIFLOW_PROJECT"]
+    code = """
+import os
 
-    @tiflow.workflow(on_success=["true"])
-    def nightly() -> str:
-        return child.options(id="child").submit().result()
+@tiflow.workflow
+def child():
+    return os.environ["TIFLOW_PROJECT"]
 
+@tiflow.workflow(on_success=["true"], cron="@yearly")
+def nightly():
+    return child.options(id="child").submit().result()
+"""
+    write_app(tmp_path, code)
     clients = [tenant(name) for name in projects]
-    assert clients[0].deploy(nightly).name == "nightly"
-    assert admin.deploy(nightly, project=projects[1]).name == f"{projects[1]}:nightly"
+    assert clients[0].apps.deploy(tmp_path).name == "shop"
+    assert admin.apps.deploy(tmp_path, project=projects[1]).name == f"{projects[1]}:shop"
 
     for name, client in zip(projects, clients, strict=True):
-        job = client.function("nightly").options(id="run").start()
+        job = client.function("shop/nightly").options(id="run").start()
         assert job.result(timeout=LONG_S) == name
         assert (client.job("child").info().parent, steps_of(job).steps[0].child) == ("run", "child")
         follow_up = eventually(lambda job=job: job.info().follow_up)
         assert (follow_up.id.partition("-")[0], client.job(follow_up.id).info().project) == ("run.on", name)
-        assert [one.name for one in client.schedules.list()] == ["nightly"]
+        assert [one.name for one in client.schedules.list()] == ["shop.nightly"]
+        assert [one.name for one in client.apps.list()] == ["shop"]
     with pytest.raises(tiflow.NotFound):
-        admin.function("nightly").start()
+        admin.function("shop/nightly").start()
 
 
 def test_rest_and_the_hints_of_commands_name_the_right_job(

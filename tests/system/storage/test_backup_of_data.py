@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
 from tiflow.security.certificates import Authority, create_authority
@@ -51,7 +52,7 @@ def order(name, argument):
     shipment.submit(f"{{name}}/shipment").result()
     charge.submit(f"{{name}}/order", value).result()
 
-@tiflow.workflow(working_dir=os.path.dirname(__file__), cron="@yearly")
+@tiflow.workflow(cron="@yearly")
 def report():
     return pathlib.Path("report.txt").read_text()
 """
@@ -83,11 +84,11 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     old = new_cluster(masters=1, executors=1, slots=3)
     client, checkout, ledger, backup = old.client(), tmp_path / "checkout", tmp_path / "ledger", tmp_path / "backup"
     checkout.mkdir()
-    (checkout / "shop.py").write_text(SHOP.format(padding=os.urandom(6_000).hex(), ledger=str(ledger)))
+    write_app(checkout, SHOP.format(padding=os.urandom(6_000).hex(), ledger=str(ledger)))
     (checkout / "report.txt").write_text("all is well")
     client.secrets.put("default/card", "4242")
-    old.cli("deploy", str(checkout / "shop.py"), check=True)
-    client.function("order").options(id="a").start("a", os.urandom(200_000))
+    old.cli("deploy", str(checkout), check=True)
+    client.function("shop/order").options(id="a").start("a", os.urandom(200_000))
     eventually(
         lambda: any("signal pay" in one for one in client.job("payment-a").info().waiting), retry=(tiflow.NotFound,)
     )
@@ -107,7 +108,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     ledger.unlink()
 
     new = Cluster(masters=3, executors=0, slots=3)
-    needs_key = {"job a", "job payment-a", "schedule order", "secret default/card"}
+    needs_key = {"job a", "job payment-a", "app shop", "secret default/card"}
     code, report = run(new, "cluster", "backup", "--verify", backup)
     assert (code, named(report), named(report, "at_risk")) == (0, set(), needs_key)
     code, report = restore(new, "m1", backup)
@@ -122,7 +123,7 @@ def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
     assert len({line.split()[1] for line in charged}) == 3
     assert ledger.read_text().splitlines() == charged
     assert list(client.job("items").results()) == [200] * 400
-    assert client.function("report").start().result() == "all is well"
+    assert client.function("shop/report").start().result() == "all is well"
     with pytest.raises(tiflow.TaskFailed, match="backups lack the large results of ended jobs"):
         list(client.job("ended").results())
     assert client.job("ended").info().state == "succeeded"

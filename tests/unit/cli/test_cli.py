@@ -214,7 +214,7 @@ def test_shows_the_version_and_completes(run: Run):
         ("job run --set cron=@daily -- true", "cron"),
         ("job run --set keep-warm=1m -- true", "keep-warm"),
         ("job wait a --timeout soon", "--timeout"),
-        ("deploy a.py --cron @daily", "put options in @tiflow.workflow"),
+        ("deploy . --cron @daily", "put options into its decorators"),
         ("cluster backup b --keys .", "--keys needs --verify"),
     ],
 )
