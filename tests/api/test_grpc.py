@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -108,3 +109,23 @@ def test_an_unknown_function_is_refused_by_both_apis(channel: grpc.Channel, clus
         JobsStub(channel).StartJob(v1.StartJobRequest(call=v1.FunctionCall(function="none/f")))
 
     assert (status, raised.value.code().name, raised.value.details()) == (404, "NOT_FOUND", error["message"])
+
+
+@pytest.mark.usefixtures("admin")
+def test_a_deployed_function_keeps_large_integers_in_both_apis(cluster: Cluster, follower: str, tmp_path: Path):
+    (tmp_path / "pyproject.toml").write_text('[tool.tiflow]\napp = "sums"\nmodules = ["sums"]\n')
+    (tmp_path / "sums.py").write_text("import tiflow\n@tiflow.task\ndef add(a: int, b: int = 1): return a + b\n")
+    apps, http, path = cluster.client().apps, Http.of(cluster), "apps/sums/functions/add/start?wait=30s"
+    apps.deploy(tmp_path)
+    try:
+        job, again = (http("POST", path, {"args": [2**70]}, idempotency_key="sum") for _ in range(2))
+        refused, _ = http.send("POST", path, {"args": ["text"]})
+        with grpc.insecure_channel(follower) as plain:
+            jobs = JobsStub(grpc.intercept_channel(plain, WithToken(cluster.admin_token())))
+            call = v1.FunctionCall(function="sums/add", args_json=f"[{2**70}]", kwargs_json='{"b": 3}')
+            *_, ended = jobs.WatchJob(v1.WatchJobRequest(id=jobs.StartJob(v1.StartJobRequest(call=call)).id))
+    finally:
+        apps.delete("sums")
+
+    assert (job["result"], job["function"], again["uid"], refused) == (2**70 + 1, "sums/add", job["uid"], 400)
+    assert ended.result_json == str(2**70 + 3)
