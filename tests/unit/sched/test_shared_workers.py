@@ -1,7 +1,13 @@
 """The placement of async calls that share worker processes."""
 
+from collections import Counter
+from random import Random
+
+import pytest
+
 from tests.unit.sched.support import Cluster
 from tiflow.sched.state.commands import BlockTasks, SubmitJob
+from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import RUN_ALONE, GroupSpec, JobSpec, Program, Python
 
 
@@ -60,3 +66,38 @@ def test_suspects_run_alone_and_a_blocked_process_has_no_slot():
     cluster.event(shared, "released", exit_code=RUN_ALONE)
     (alone,) = cluster.schedule()
     assert (alone.worker, alone.stop - alone.start, alone.failures) == ("", 2, 0)
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("seed", range(10))
+def test_random_histories_never_overbook_an_executor_and_end_all_calls(seed):
+    cluster, random = Cluster(), Random(seed)
+    executor = cluster.register(slots=3, capacity={"memory": 200})
+    use = LimitUse(LimitSpec("few", 15))
+    options = [{}, {"resources": {"memory": 100}}, {"limits": (use,)}, {"program": "q"}]
+    jobs = []
+    for step in range(3_000):
+        cluster.now_ms += 500
+        if step < 100 and random.random() < 0.15:
+            jobs.append(submit(cluster, f"j{step}", random.randint(1, 25), **random.choice(options)))
+        if step == 50:
+            executor = cluster.crash(executor)
+        cluster.schedule()
+        placements = list(cluster.state.placements.values())
+        if step >= 100 and not (placements or cluster.state.usage_of("default").waiting):
+            break
+        calls = Counter()
+        for row in placements:
+            for index in range(row.start, row.stop):
+                if row.has(index):
+                    calls[row.worker or (row.id, index), cluster.state.placed_spec(row).resources.get("memory", 0)] += 1
+        assert len(calls) <= 3
+        assert sum(memory for _, memory in calls) <= 200
+        assert max(calls.values(), default=0) <= 10
+        if placements:
+            row = random.choice(placements)
+            start = random.randrange(row.start, row.stop)
+            kind, code = random.choice([("succeeded", 0)] * 8 + [("released", 0), ("released", RUN_ALONE)])
+            cluster.event(row, kind, start, row.stop, exit_code=code)
+
+    assert {cluster.status(job) for job in jobs} == {"succeeded"}
