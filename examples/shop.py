@@ -1,5 +1,6 @@
 """An order that survives crashes: see docs/workflows.md. A file stands for bank, warehouse and mail."""
 
+import os
 import time
 
 import tiflow
@@ -8,7 +9,7 @@ import tiflow
 def book(what):
     """Do something once, as a service does that accepts an idempotency key."""
     key = tiflow.current().key
-    with open("books.txt", "a+") as books:
+    with open(os.environ.get("BOOKS", "books.txt"), "a+") as books:
         books.seek(0)
         if key not in books.read().split():
             print(key, what, file=books)

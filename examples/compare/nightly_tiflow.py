@@ -5,7 +5,7 @@ import tiflow
 
 @tiflow.task
 def extract(name):
-    return Path(f"{name}.txt").read_text()
+    return Path(f"/srv/etl/{name}.txt").read_text()
 
 
 @tiflow.task
@@ -15,7 +15,7 @@ def transform(text):
 
 @tiflow.task
 def load(texts):
-    Path("report.txt").write_text("".join(texts))
+    Path("/srv/etl/report.txt").write_text("".join(texts))
 
 
 @tiflow.workflow(cron="30 2 * * *", on_failure="https://chat.example/hook")

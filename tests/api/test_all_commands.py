@@ -40,14 +40,11 @@ REMOTE = [
 
 
 @pytest.fixture
-def run(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+def run(capfd: pytest.CaptureFixture[str]):
     def run(*args: str) -> tuple[int, str, str]:
         return main(args), *capfd.readouterr()
 
-    monkeypatch.setattr(sys, "path", sys.path.copy())  # `deploy` changes these
-    monkeypatch.setattr(sys, "dont_write_bytecode", sys.dont_write_bytecode)
-    yield run
-    sys.modules.pop("asking", None)
+    return run
 
 
 def test_each_command_has_a_line():

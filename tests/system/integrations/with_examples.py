@@ -124,7 +124,8 @@ def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: 
 
     with serve(lambda path, body: events.put(json.loads(body)) or 200) as url, ExitStack() as stack:
         for file in EXAMPLES.glob(f"compare/nightly_{tool}.*"):
-            (tmp_path / file.name).write_text(file.read_text().replace("https://chat.example", url))
+            text = file.read_text().replace("https://chat.example", url).replace("/srv/etl", str(tmp_path))
+            (tmp_path / file.name).write_text(text)
         if tool == "tiflow":
             stack.enter_context(mock.patch.dict(os.environ, environment))
             local = LocalCluster()

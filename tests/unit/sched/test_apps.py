@@ -1,0 +1,112 @@
+"""The versions of an app change atomically with its schedules, and own their blobs."""
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.sched.support import Cluster
+from tiflow.errors import AlreadyExists, FailedPrecondition
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.query.blobs import needed_blobs
+from tiflow.sched.query.invariants import check
+from tiflow.sched.state.commands import (
+    CancelJob,
+    DeleteApp,
+    DeleteProject,
+    DeployApp,
+    PutSchedule,
+    ScheduleStart,
+    SetBounds,
+    SetProject,
+    TriggerSchedule,
+)
+from tiflow.spec import names
+from tiflow.spec.apps import AppFunction, AppVersion, Timing
+from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec, Python
+
+LATER_MS = 1 << 50
+
+
+def deployment(cluster: Cluster, letter: str, *functions: str, app: str = "shop") -> DeployApp:
+    """Return the deploy of a version whose functions all have a schedule."""
+    declared = {}
+    for name in functions:
+        group = GroupSpec("main", Python(f"m:{name}", deployed=f"{names.bare(app)}/{name}"))
+        job = JobSpec("", (group,), project=names.project_in(app))
+        declared[name] = AppFunction(f"m:{name}", job, timing=Timing("0 0 * * *"))
+    code = GroupSpec("code", Python("", (".",)), attachments=(Attachment(Blob(letter * 64, 1)),))
+    known = cluster.state.apps.get(app)
+    return DeployApp(
+        app,
+        AppVersion(letter * 12, code, declared),
+        f"{letter}-{cluster.state.revision}",
+        known.current.revision if known else 0,
+        dict.fromkeys(functions, ScheduleStart(LATER_MS)),
+    )
+
+
+def versions(cluster: Cluster) -> str:
+    return "".join(release.version.id[0] for release in cluster.state.apps["shop"].releases)
+
+
+def test_concurrent_deploys_do_not_mix_and_a_late_repeat_undoes_nothing():
+    cluster = Cluster()
+    first, rival = deployment(cluster, "a", "send"), deployment(cluster, "b", "mail")
+    cluster.apply(first)
+    with pytest.raises(FailedPrecondition, match="another deploy"):
+        cluster.apply(rival)
+    assert (versions(cluster), list(cluster.state.schedules)) == ("a", ["shop.send"])
+
+    cluster.apply(deployment(cluster, "b", "mail"))
+    cluster.apply(first)
+
+    assert (versions(cluster), list(cluster.state.schedules)) == ("ba", ["shop.mail"])
+
+
+def test_a_deploy_that_would_take_the_schedule_of_a_job_file_changes_nothing():
+    cluster = Cluster()
+    cluster.apply(deployment(cluster, "a", "send"))
+    spec = JobSpec("", (GroupSpec("g", Command(("true",))),))
+    put = PutSchedule("shop.mail", spec, "0 0 * * *", "UTC", "token", "skip", "skip", LATER_MS)
+    cluster.apply(put)
+
+    with pytest.raises(AlreadyExists, match="does not belong to the app"):
+        cluster.apply(deployment(cluster, "b", "mail"))
+    with pytest.raises(FailedPrecondition, match="belongs to the app shop"):
+        cluster.apply(replace(put, name="shop.send", replaces=True))
+
+    assert (versions(cluster), list(cluster.state.schedules)) == ("a", ["shop.send", "shop.mail"])
+
+
+def test_old_versions_and_their_blobs_go_when_no_job_uses_them():
+    cluster = Cluster()
+    cluster.apply(SetBounds(replace(cluster.state.bounds, app_versions_kept=1)))
+    cluster.apply(deployment(cluster, "a", "send"))
+    cluster.apply(TriggerSchedule("shop.send", "run", "token", cluster.now_ms))
+    for letter in "bcd":
+        cluster.apply(deployment(cluster, letter, "send"))
+    assert versions(cluster) == "dca"
+    with pytest.raises(FailedPrecondition, match="jobs that have not ended"):
+        cluster.apply(DeleteApp("shop", cluster.state.apps["shop"].current.revision))
+    restored = Machine()
+    restored.restore(b"".join(cluster.machine.snapshot()))
+    check(restored.state)
+    assert (restored.state.apps, restored.state.app_jobs) == (cluster.state.apps, cluster.state.app_jobs)
+
+    cluster.apply(CancelJob("run"))
+    cluster.apply(deployment(cluster, "c", "send"))
+
+    app = cluster.state.apps["shop"]
+    (blobs,) = (blobs for owner, blobs in needed_blobs(cluster.state) if owner is app)
+    assert (versions(cluster), {key.blob.sha256[0] for key in blobs}) == ("cd", {"c", "d"})
+
+
+def test_an_app_is_deleted_with_its_project():
+    cluster = Cluster()
+    cluster.apply(SetProject("team"))
+    cluster.apply(deployment(cluster, "a", "send", app="team:shop"))
+    cluster.apply(deployment(cluster, "b", "send"))
+
+    cluster.apply(DeleteProject("team"))
+
+    assert (list(cluster.state.apps), list(cluster.state.schedules)) == (["shop"], ["shop.send"])
+    assert cluster.state.usage_of("team").memory_bytes == 0
