@@ -127,7 +127,8 @@ def test_futures_and_jobs_stand_for_what_their_tasks_returned(connected: tiflow.
 @pytest.mark.tier(2)
 def test_no_failure_is_dropped_to_make_room(connected: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(calls_job, "KEPT_GROUPS_MAX", 2)
-    futures = tiflow.task(divmod, concurrency=1).map([1] * 8, [0, 1] * 4)
+    executor = connected.executor(max_workers=1)  # sends each call in a group of its own
+    futures = [executor.submit(divmod, 1, divisor) for divisor in [0, 1] * 4]
     tiflow.gather(futures, LONG_S, return_exceptions=True)
     eventually(lambda: connected.job(futures[0].job.id).info().ended)
 
