@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import pytest
 
+import tiflow
 from tests.support.cluster import Cluster
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import Command, GroupSpec, JobSpec
@@ -24,3 +25,18 @@ def test_two_jobs_share_a_concurrency_and_a_rate(cluster: Cluster, tmp_path):
     gaps_ms = [later - earlier for earlier, later in pairwise(starts_ms)]
     assert len(gaps_ms) == 7
     assert sum(gaps_ms) > 7 * 100  # a command counts as started a moment before it reads the clock
+
+
+def test_a_task_cannot_wait_for_a_call_that_needs_its_own_limit(cluster: Cluster):
+    limit = tiflow.Limit("held-by-the-caller", concurrency=1)
+
+    @tiflow.task(limit=limit)
+    def inner() -> int:
+        return 1
+
+    @tiflow.task(limit=limit)
+    def outer() -> int:
+        return inner.submit().result()
+
+    with cluster.client(), pytest.raises(Exception, match="which its caller holds"):
+        outer.start().result(60)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import ResourceExhausted
 from tiflow.rpc.api import Task
+from tiflow.sched.apply.limits import check_not_held, held_by_workflow
 from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.explain import explain_no_room
 from tiflow.sched.state.commands import BlockTasks
@@ -100,7 +101,12 @@ class Waits:
                 return
 
     def record_wait(self, state: State, task: Task, job_uid: int) -> None:
-        """Record that a client in `task` follows a job. Raises ResourceExhausted if too many tasks already wait."""
+        """Record that a client in `task` follows a job.
+
+        Raises:
+            ResourceExhausted: Too many tasks already wait.
+            FailedPrecondition: The job waits for a limit that the task holds.
+        """
         if task.cluster_id != self._cluster_id:
             return
         key = (task.job_uid, task.group, task.index, task.attempt, job_uid)
@@ -114,6 +120,7 @@ class Waits:
                     self._waits[key] = _Wait(placement.id, task.index, job_uid, now_s + WAIT_TTL_S, now_s)
             return
         wait.until_s = now_s + WAIT_TTL_S
+        _check_limits(state, wait)
         if wait.refused:
             raise ResourceExhausted(
                 f"task {task.index} of group {task.group} cannot wait for other tasks: the limit of waiting tasks on "
@@ -171,6 +178,18 @@ class Waits:
             for id, tasks in sorted(wanted.items())
             if tasks != blocked.get(id, set()) or (id in stalled) != (id in was_stalled)
         ]
+
+
+def _check_limits(state: State, wait: _Wait) -> None:
+    placement, job = state.placements.get(wait.placement), state.job_of(wait.job_uid)
+    if placement is None or job is None or job.uid == placement.uid or not state.limit_index.queued:
+        return
+    held = [*placement.buckets, *held_by_workflow(state, state.jobs[placement.job_id])]
+    if not held:
+        return
+    for name in state.queued_groups(job.uid):
+        if (job.uid, name) in state.limit_index.queued:
+            check_not_held(state, job.spec.project, state.spec_of(state.groups[job.uid, name]), held)
 
 
 def _has_unfinished_tasks(state: State, uid: int) -> bool:
