@@ -1,0 +1,295 @@
+"""The backend for Django's tasks API. A Django task is a function of the deployed app, and a task result is a job."""
+
+import functools
+import inspect
+import math
+import os
+import socket
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any, TypeVar, Unpack
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from tiflow.django import tasks_api
+from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.python.encoding import encode_plain
+from tiflow.python.raised import RemoteTraceback
+from tiflow.python.runner import APP_VARIABLE
+from tiflow.python.signatures import check_arguments
+from tiflow.sdk.current import current
+from tiflow.sdk.task import Task
+from tiflow.spec.model import INLINE_BYTES_MAX
+from tiflow.spec.options import TASK, Options, check_options
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_OPTIONS = "tiflow_options"  #: the attribute in which `options` leaves them on a function
+_SET_BY_DJANGO = {
+    "priority": "write @task(priority=...)",
+    "delay": "write task.using(run_after=...)",
+    "id": "each result has an id of its own",
+    "unique": "each enqueue needs a result of its own; use @tiflow.task",
+}
+_STATUSES = {"waiting": "READY", "paused": "READY", "succeeded": "SUCCESSFUL", "failed": "FAILED", "canceled": "FAILED"}
+
+
+def options(**given: Unpack[Options]) -> Callable[[F], F]:
+    """Give a Django task options of tiflow. Other backends ignore them.
+
+    Example::
+
+        @task(priority=10)
+        @tiflow.django.options(retries=5, limit=mail_server)
+        def send_invoice(order_id): ...
+
+    Raises:
+        InvalidArgument: An option is invalid, or Django has its own way to set it.
+        TypeError: There is no such option, or this decorator is not below ``@task``.
+    """
+    _check_options(given)
+
+    def decorate(function: F) -> F:
+        if not inspect.isfunction(function):
+            raise TypeError("@tiflow.django.options belongs directly above the function, below @task")
+        setattr(function, _OPTIONS, given)
+        return function
+
+    return decorate
+
+
+def _check_options(given: Mapping[str, Any]) -> None:
+    for name, remedy in _SET_BY_DJANGO.items():
+        if name in given:
+            raise InvalidArgument(f"{name}: does not apply to a Django task; {remedy}")
+    check_options(given, TASK)
+
+
+class DjangoTask(tasks_api.Task):  # type: ignore[misc]
+    """What ``@task`` returns with this backend."""
+
+    __slots__ = ()
+
+    @property
+    def tiflow_task(self) -> Task[..., Any]:
+        """The task that `tiflow deploy` finds and that workers import."""
+        return _tiflow_task(self.func, self.takes_context)
+
+
+class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
+    """Runs Django's tasks on the cluster, as functions of the app that TIFLOW_APP names.
+
+    ``OPTIONS`` may have ``queues``, which gives all calls in a queue options of tiflow, for example
+    ``{"queues": {"video": {"selectors": ["gpu"]}}}``.
+    """
+
+    task_class = DjangoTask
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        for key in self.options.keys() - {"queues"}:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS'] has {key!r}; the only key is 'queues'")
+        self._queue_options: dict[str, dict[str, Any]] = self.options.get("queues", {})
+        for queue, given in self._queue_options.items():
+            if self.queues and queue not in self.queues:
+                raise ImproperlyConfigured(f"TASKS[{alias!r}] has options for the queue {queue!r}; add it to QUEUES")
+            _check_options(given)
+
+    def validate_task(self, task: Any) -> None:
+        super().validate_task(task)
+        if not isinstance(task, DjangoTask):
+            raise tasks_api.InvalidTask(f"{task.name} was declared for another backend; write @task(backend={self.alias!r})")
+        for name in self._queue_options.get(task.queue_name, {}).keys() & getattr(task.func, _OPTIONS, {}).keys():
+            raise tasks_api.InvalidTask(f"{task.name} and its queue {task.queue_name} both set {name}; remove one")
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Start a job, and return its result. A majority of the masters has the job on disk when this returns.
+
+        Raises:
+            ImproperlyConfigured: TIFLOW_APP is not set.
+            NotFound: The app or the task is not deployed.
+            InvalidArgument: The arguments do not fit the function, or have more than 64 KiB.
+        """
+        return self.prepare(task, args, kwargs, None)()
+
+    def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], id: str | None) -> Callable[[], Any]:
+        """Check a call and copy its arguments. Return a function that enqueues it with this id."""
+        from tiflow.client import connect  # most worker processes never need the client
+
+        self.validate_task(task)
+        if connect.substitute is None and not os.environ.get(APP_VARIABLE):
+            raise ImproperlyConfigured(
+                f"{task.name} cannot be enqueued, because {APP_VARIABLE} is not set; run `tiflow deploy` or `tiflow dev`, "
+                f"and set {APP_VARIABLE} to the name of the app. In tests, use tiflow.testing.eager"
+            )
+        args, kwargs = normalize_json(args), normalize_json(kwargs)
+        check_arguments(task.tiflow_task, args, kwargs)
+        encoded = encode_plain([args, kwargs])
+        if encoded is None or len(encoded) > INLINE_BYTES_MAX:
+            raise InvalidArgument(
+                f"the arguments of {task.name} must be JSON of at most {INLINE_BYTES_MAX >> 10} KiB, with strings as "
+                "keys and integers of 64 bits; store them, and pass their id"
+            )
+        started = task.tiflow_task.options(id=id, **self._job_options(task))
+
+        def enqueue() -> Any:
+            job = started.start(*args, **kwargs)
+            result = _new_result(task, job.id, args, kwargs, enqueued_at=timezone.now())
+            signals.task_enqueued.send(type(self), task_result=result)
+            return result
+
+        return enqueue
+
+    def _job_options(self, task: Any) -> dict[str, Any]:
+        given = dict(self._queue_options.get(task.queue_name, {}))
+        given["priority"] = 50 + int(math.copysign(math.ceil(abs(task.priority) / 2), task.priority))
+        labels = {"django-task": task.module_path, "queue": task.queue_name, "django-priority": str(int(task.priority))}
+        if task.run_after is not None:
+            given["delay"] = task.run_after.astimezone(UTC)  # without USE_TZ, it is a local time
+            labels["run-after"] = task.run_after.isoformat()
+        own = task.tiflow_task.explicit_options.get("labels", {})
+        return given | {"labels": {**own, **given.get("labels", {}), **labels}}
+
+    def get_result(self, result_id: str) -> Any:
+        """Read a job as a task result. `errors` has only the error of the last attempt.
+
+        Raises:
+            TaskResultDoesNotExist: There is no such job, or it was not enqueued by this backend.
+        """
+        from tiflow.client.connect import current_client
+
+        try:
+            job = current_client().job(result_id)
+            info = job.info()
+            task = self._task_of(info.labels)
+            args, kwargs = job._arguments()
+        except (NotFound, InvalidArgument) as error:
+            raise tasks_api.TaskResultDoesNotExist(result_id) from error
+        result = _new_result(
+            task,
+            job.id,
+            args,
+            kwargs,
+            status=TaskResultStatus[_STATUSES.get(info.state, "RUNNING")],
+            enqueued_at=_time(info.submitted_at_ms),
+            started_at=_time(info.started_at_ms),
+            finished_at=_time(info.ended_at_ms),
+        )
+        if info.started_at_ms is not None:
+            placed = {step.attempt: step for step in job.history().tasks if step.kind == "placed"}
+            result.worker_ids.extend(step.executor for step in placed.values())
+            _set(result, last_attempted_at=_time(max((step.at_ms for step in placed.values()), default=None)))
+        if info.state == "running" and not info.running:  # it waits for a retry
+            _set(result, status=TaskResultStatus.READY)
+        if info.ended:
+            (value,) = job.results(return_exceptions=True)
+            if isinstance(value, BaseException):
+                result.errors.append(_task_error(value))
+            else:
+                _set(result, _return_value=value)
+        return result
+
+    def _task_of(self, labels: Mapping[str, str]) -> Any:
+        """Return the task as it was enqueued. Raises NotFound."""
+        module = labels.get("django-task", "").rpartition(".")[0]
+        if not module:
+            raise NotFound("the job is not a Django task")
+        try:
+            task = import_string(labels["django-task"])
+        except ImportError as error:
+            raise NotFound(f"the task of the job does not exist anymore: {error}") from None
+        if not isinstance(task, DjangoTask):
+            raise NotFound("the job is not a Django task")
+        run_after = datetime.fromisoformat(labels["run-after"]) if "run-after" in labels else None
+        priority = int(labels["django-priority"])
+        return task.using(priority=priority, queue_name=labels["queue"], run_after=run_after, backend=self.alias)
+
+
+@functools.cache
+def _tiflow_task(function: Callable[..., Any], takes_context: bool) -> Task[..., Any]:
+    """Wrap the function of a Django task in one that passes the context and sends Django's signals."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with _attempt(function, args, kwargs) as result:
+            context = [tasks_api.TaskContext(task_result=result)] * takes_context
+            _set(result, _return_value=normalize_json(function(*context, *args, **kwargs)))
+        return result.return_value
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        attempt = _attempt(function, args, kwargs)
+        result = await sync_to_async(attempt.__enter__)()  # the receivers of signals may query the database
+        try:
+            context = [tasks_api.TaskContext(task_result=result)] * takes_context
+            _set(result, _return_value=normalize_json(await function(*context, *args, **kwargs)))
+        except Exception as error:
+            await sync_to_async(attempt.__exit__)(type(error), error, error.__traceback__)
+            raise
+        await sync_to_async(attempt.__exit__)(None, None, None)
+        return result.return_value
+
+    wrapper: Any = call_async if inspect.iscoroutinefunction(function) else call
+    functools.update_wrapper(wrapper, function, updated=())
+    wrapper.__qualname__ = f"{function.__qualname__}.tiflow_task"
+    signature = inspect.signature(function)
+    wrapper.__signature__ = signature.replace(parameters=list(signature.parameters.values())[takes_context:])
+    return Task(wrapper, getattr(function, _OPTIONS, {}))  # type: ignore[arg-type]
+
+
+@contextmanager
+def _attempt(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
+    """Yield the result of the running attempt, as far as it is known without a request, and send its signals."""
+    task, attempt, now = import_string(f"{function.__module__}.{function.__qualname__}"), current(), timezone.now()
+    result = _new_result(
+        task, attempt.job_id, args, kwargs, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
+    )
+    result.worker_ids.extend([""] * (attempt.attempt - 1) + [socket.gethostname()])
+    signals.task_started.send(Backend, task_result=result)
+    try:
+        yield result
+    except Exception as error:
+        result.errors.append(_task_error(error))
+        _set(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
+        signals.task_finished.send(Backend, task_result=result)
+        raise
+    _set(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+    signals.task_finished.send(Backend, task_result=result)
+
+
+def _new_result(task: Any, id: str, args: Sequence[Any], kwargs: Mapping[str, Any], **fields: Any) -> Any:
+    times = dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at", "finished_at"))
+    fields = {"status": TaskResultStatus.READY, **times, **fields}
+    return tasks_api.TaskResult(
+        task=task, id=id, args=args, kwargs=kwargs, backend=task.backend, errors=[], worker_ids=[], **fields
+    )
+
+
+def _set(result: Any, **fields: Any) -> None:
+    """Change a frozen task result, as Django's own backends do."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def _task_error(error: BaseException) -> Any:
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, RemoteTraceback):
+        cause = cause.__cause__
+    text = "".join(traceback.format_exception(error)) if cause is None else cause.args[0]
+    kind = type(error)
+    return tasks_api.TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
+
+
+def _time(at_ms: int | None) -> datetime | None:
+    if at_ms is None:
+        return None
+    return datetime.fromtimestamp(at_ms / 1_000, UTC if settings.USE_TZ else None)

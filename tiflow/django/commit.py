@@ -1,0 +1,50 @@
+"""`start_on_commit`."""
+
+import pickle
+import uuid
+from typing import Any
+
+from django.db import transaction
+
+from tiflow.errors import InvalidArgument
+from tiflow.python import pickler
+from tiflow.python.runner import Function
+from tiflow.python.signatures import check_arguments
+from tiflow.spec.failures import describe
+
+
+def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
+    """Start a call when the current transaction of the default database commits, or now if there is none.
+
+    Nothing starts if the transaction is rolled back. The arguments are checked and copied now, so that a mistake
+    still rolls the transaction back. Errors of the cluster are raised after the commit, and a process that dies just
+    after the commit starts nothing. So store the returned id in the same transaction if the call must never be lost.
+
+    Args:
+        task: A task or a workflow of tiflow, or a Django task whose backend is `Backend`.
+
+    Returns:
+        The id that the job will have. With the option `unique`, the call may join a job with another id instead.
+
+    Raises:
+        InvalidArgument: The arguments do not fit the function, or cannot be pickled.
+        TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
+    """
+    id = uuid.uuid4().hex
+    if hasattr(type(task), "tiflow_task"):
+        transaction.on_commit(task.get_backend().prepare(task, args, kwargs, id))
+        return id
+    if not isinstance(task, Function):
+        raise TypeError(
+            f"start_on_commit needs a task, or a Django task with tiflow's backend, got {task!r:.80}; write "
+            "start_on_commit(send_invoice, order.id)"
+        )
+    check_arguments(task, args, kwargs)
+    try:
+        args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
+    except Exception as error:  # a user's __reduce__ may raise anything
+        raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
+    id = task.explicit_options.get("id", id)
+    with_id = task.options(id=id)  # type: ignore[attr-defined]
+    transaction.on_commit(lambda: with_id.start(*args, **kwargs))
+    return id

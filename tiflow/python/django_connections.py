@@ -1,0 +1,43 @@
+"""Treats each call in a worker process as Django treats a request: database connections do not outlive their
+`CONN_MAX_AGE`, and a connection that has broken is replaced. This applies as soon as the process has loaded Django."""
+
+import sys
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+
+def is_in_use() -> bool:
+    return "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
+
+
+@contextmanager
+def like_request() -> Iterator[None]:
+    """Close the unusable and expired connections of this thread before and after the block."""
+    _close_old()
+    try:
+        yield
+    finally:
+        _close_old()
+
+
+async def like_async_request(call: Awaitable[Any]) -> Any:
+    """Await a call whose queries run in a thread of their own, as under ASGI. So no call closes a connection that
+    another call is using. The connections end with that thread."""
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+    from django.db import connections
+
+    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+        try:
+            return await call
+        finally:
+            await sync_to_async(connections.close_all)()
+
+
+def _close_old() -> None:
+    from django.db import connections, reset_queries
+
+    reset_queries()  # with DEBUG, Django remembers them
+    for connection in connections.all(initialized_only=True):
+        if not connection.in_atomic_block:  # a step that runs in the transaction of its workflow
+            connection.close_if_unusable_or_obsolete()

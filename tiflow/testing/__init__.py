@@ -1,0 +1,29 @@
+"""Helpers for tests that need no cluster.
+
+`eager` runs tasks and workflows in this process. `Job` and `run` test a job type on a simulated clock. Each name is
+loaded when it is first used, so importing this package costs nothing.
+"""
+
+# eager_client    `eager`: the client that takes the place of all others, and its runner
+# eager_masters   answers the requests of ordinary `Job` objects from memory, and decides when a job runs
+# eager_calls     the attempts of one call
+# eager_steps     records the steps of a workflow for the real replay, as the leader does
+# job_types       simulates masters, executors and the network for job masters and workers
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from tiflow.testing.eager_client import EagerClient, eager
+    from tiflow.testing.job_types import Job, run
+
+__all__ = ["EagerClient", "Job", "eager", "run"]
+
+_MODULES = {"EagerClient": "eager_client", "eager": "eager_client", "Job": "job_types", "run": "job_types"}
+
+if not TYPE_CHECKING:  # type checkers must not accept misspelled names
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULES:
+            raise AttributeError(f"module 'tiflow.testing' has no attribute {name!r}")
+        return getattr(import_module(f"tiflow.testing.{_MODULES[name]}"), name)

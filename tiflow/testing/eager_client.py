@@ -1,0 +1,258 @@
+"""`eager`: a client that runs all calls in this process, and takes the place of every other client."""
+
+import os
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent import futures as standard
+from contextlib import contextmanager
+from typing import Any, Never, cast
+
+from msgspec.structs import replace
+
+from tiflow.client import connect, submission
+from tiflow.client.client import Client
+from tiflow.client.job import Job
+from tiflow.client.outcomes import Outcome, OutcomeReader
+from tiflow.client.threads import resolve
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import calls, pickler, workflows
+from tiflow.python.future import Future, JobFuture
+from tiflow.python.limits import KeyReader
+from tiflow.python.raised import Raised
+from tiflow.python.runner import Arguments, Function, callable_of
+from tiflow.python.signatures import parameters_of
+from tiflow.python.specs import group_spec
+from tiflow.spec.failures import describe
+from tiflow.spec.job_file import job_spec
+from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
+from tiflow.spec.options import FOLLOW_UPS, SCHEDULE_KINDS, START, SUBMIT, WORKFLOW, check_options, retry_policy
+from tiflow.spec.signatures import match_arguments, signature_text
+from tiflow.testing.eager_calls import EagerCall
+from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerJob, EagerMasters
+from tiflow.views.records import JobUpdate
+
+#: options that are checked, but need files or machines, or start other jobs
+_NOT_APPLIED = ("packages", "working_dir", "inputs", "limit", "concurrency", *FOLLOW_UPS)
+
+
+@contextmanager
+def eager() -> Iterator["EagerClient"]:
+    """Run tasks and workflows in this process during the block, in all threads, without a cluster.
+
+    `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
+    block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. A job with `delay`
+    runs when the test waits for it, or calls `EagerClient.skip_time`. Timeouts, limits, resources, `env`, `secrets`,
+    `setup` and follow-ups have no effect.
+
+    Example::
+
+        with tiflow.testing.eager():
+            assert send_invoice.start("ada", 7).result() == "sent"
+
+    Raises:
+        AssertionError: A call has failed, and the test has not looked at its job or future. This is raised at the
+            end of the block, with the exception of the call as its cause.
+    """
+    client = EagerClient()
+    outer, connect.substitute = connect.substitute, client
+    try:
+        yield client
+    except BaseException as error:
+        for name, failure in client._runner.unread():
+            error.add_note(f"tiflow: before this, {name} has failed: {describe(failure)}")
+        raise
+    finally:
+        connect.substitute = outer
+    unread = client._runner.unread()
+    if unread:
+        listed = "; ".join(f"{name}: {describe(failure)}" for name, failure in unread[:10])
+        raise AssertionError(f"task exceptions were never retrieved ({len(unread)}): {listed}") from unread[0][1]
+
+
+class EagerClient(Client):
+    """The client of an `eager` block. `job` and `jobs` find the jobs that were started in the block.
+
+    Its jobs can be read, awaited, canceled and signaled. Other requests raise FailedPrecondition.
+    """
+
+    def __init__(self) -> None:  # it has none of the settings and channels of a connection
+        self._eager = EagerMasters()
+        self._runner = _Runner(self)
+        self._masters = cast("Any", self._eager)
+        self._job_waiter = cast("Any", _JobWaiter())
+        self._rng = random.SystemRandom()
+        self.context = self.project = ""
+        self._attach()
+
+    def skip_time(self) -> None:
+        """Run the jobs that wait for their `delay`, and end the next sleep or timeout of each waiting workflow."""
+        self._eager.skip_time()
+
+    def close(self, *, cancel: bool = False) -> None:
+        """Do nothing: this client lasts as long as its `eager` block."""
+
+    def __enter__(self) -> "EagerClient":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+    def __repr__(self) -> str:
+        return "<tiflow.Client eager>"
+
+    def executor(self, *args: Any, **options: Any) -> Never:
+        raise FailedPrecondition(f"an executor {NEEDS_CLUSTER}")
+
+    def _new_upload(self, project: str, *, dry_run: bool = False) -> Never:
+        raise FailedPrecondition(f"storing a value or starting a command or a function by its name {NEEDS_CLUSTER}")
+
+    @property
+    def _calls(self) -> "_Runner":
+        return self._runner
+
+    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool) -> OutcomeReader:
+        return _OutcomeReader(self._eager.find(id, uid))
+
+
+class _OutcomeReader(OutcomeReader):
+    """Takes outcomes from the job, because rows have room only for small ones."""
+
+    def __init__(self, job: EagerJob) -> None:
+        super().__init__(cast("Any", None))
+        self._job = job
+
+    def read(self, update: JobUpdate) -> Iterator[Outcome]:
+        for row in update.rows:
+            outcome = self._job.calls[row.start].outcome
+            assert outcome is not None
+            self.next_row = row.row + 1
+            yield Outcome(row.group, row.start, row.attempt, row.error, cast("bytes", outcome.data) or None)
+
+
+class _JobWaiter:
+    def add(self, uid: int, read: Callable[[], Any]) -> JobFuture:
+        future = JobFuture()
+        resolve([future], read)
+        future.asked.set()
+        return future
+
+
+class _EagerFuture(Future[Any]):
+    is_read = False
+
+    def result(self, timeout: Any = None) -> Any:
+        self.is_read = True
+        return super().result()
+
+    def exception(self, timeout: Any = None) -> BaseException | None:
+        self.is_read = True
+        return super().exception()
+
+
+class _Runner:
+    """Checks calls as the client and the masters do, and runs them. See `tiflow.python.runner.Runner`."""
+
+    def __init__(self, client: EagerClient) -> None:
+        self._client, self._masters = client, client._eager
+        self._failed: list[tuple[str, _EagerFuture]] = []
+
+    def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
+        given = check_options(function.explicit_options, SUBMIT)
+        keys, futures = KeyReader(function, given), []
+        for args, kwargs in arguments:
+            future = _EagerFuture()
+            futures.append(future)
+            try:
+                keys.keys(args, kwargs)
+                call = EagerCall(callable_of(function), pickler.dumps((args, kwargs), _value_of))
+                call.run("eager", os.urandom(16).hex(), 0, retry_policy(given))
+                assert call.outcome is not None
+                future.set_result(calls.decode(cast("bytes", call.outcome.data)))
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:  # noqa: BLE001  whatever the call or a __reduce__ raises
+                future.set_exception(error)
+                self._failed.append((f"a call of {function.__name__}", future))
+        return futures
+
+    def start(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job[Any]:
+        return self._start(function, [(args, kwargs)], is_call=not function.is_workflow)
+
+    def start_map(self, function: Function, iterables: Sequence[Iterable[Any]], kwargs: dict[str, Any]) -> Job[Any]:
+        for items in iterables:
+            if isinstance(items, str | bytes):
+                raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
+        return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
+
+    def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:
+        options = {name: value for name, value in function.explicit_options.items() if name not in SCHEDULE_KINDS}
+        given = check_options(options, WORKFLOW if function.is_workflow else START)
+        spec = _spec_of(function, given, is_call=is_call)
+        keys, made = KeyReader(function, given), []
+        for args, kwargs in arguments:
+            check_arguments(function, args, kwargs)
+            keys.keys(args, kwargs)
+            made.append(EagerCall(callable_of(function), _pickled(args, kwargs)))
+        item = None
+        if function.is_workflow:
+            item = workflows.Arguments(pickled=self._masters.store.keep(made[0].arguments))
+        job = self._masters.add(spec, made, item)
+        return Job(self._client, job.spec.id, job.uid)
+
+    def unread(self) -> list[tuple[str, BaseException]]:
+        """Return the name and the exception of each failure that the test has not looked at."""
+        found = []
+        for name, future in self._failed:
+            error = standard.Future.exception(future)
+            if error is not None and not future.is_read:
+                found.append((name, error))
+        for job in self._masters.jobs.values():
+            if job.state == "failed" and not job.is_read:
+                outcome = job.failures[0]
+                raised = Raised.decode(cast("bytes", outcome.data)) if outcome.data else Raised(outcome.error)
+                found.append((f"job {job.spec.id} ({job.info().function})", raised.load()))
+        return found
+
+
+def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:
+    applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
+    work = Python(f"{function.__module__}:{function.__qualname__}")
+    spec = job_spec((group_spec("main", work, applied),), applied, is_call=is_call)
+    submission.check(replace(spec, id=spec.id or "any"))
+    if not function.is_workflow:
+        return spec
+    return replace(spec, groups=(replace(spec.groups[0], name=MASTER_GROUP, work=replace(work, durable=True)),))
+
+
+def check_arguments(function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Raise InvalidArgument if the masters would refuse a call of the deployed function."""
+    if isinstance(function.function, str):
+        return
+    parameters = parameters_of(function.function)
+    try:
+        match_arguments(parameters, len(args), kwargs)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{function.__name__}{signature_text(parameters)}: {error}") from None
+
+
+def _pickled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    """Raises InvalidArgument, and the exceptions of futures and jobs among the arguments."""
+    failures = []
+
+    def value_of(source: Any) -> Any:
+        try:
+            return _value_of(source)
+        except Exception as error:
+            failures.append(error)
+            raise
+
+    try:
+        return pickler.dumps((args, kwargs), value_of)
+    except Exception as error:  # a user's __reduce__ may raise anything
+        if failures:
+            raise
+        raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
+
+
+def _value_of(source: Any) -> Any:
+    return source.result()

@@ -1,0 +1,269 @@
+"""Stands in for the masters: it keeps jobs in memory, runs them, and answers the requests of ordinary `Job`s."""
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.python.workflows import Arguments
+from tiflow.rpc import api
+from tiflow.spec.model import JobSpec, KeptResult, Python
+from tiflow.spec.steps import Outcome
+from tiflow.testing.eager_calls import EagerCall
+from tiflow.testing.eager_steps import EagerWorkflow, MemoryStore
+from tiflow.views.records import Ended, GroupProgress, JobInfo, JobPage, JobUpdate, TaskInfo
+
+NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
+EXECUTOR = "eager"
+SKIPS_MAX = 10_000  #: timers that one wait skips; a workflow may poll for a signal without end
+
+
+@dataclass
+class EagerJob:
+    spec: JobSpec
+    uid: int
+    calls: list[EagerCall]  #: a workflow has one, which only holds its arguments and its outcome
+    submitted_at_ms: int
+    key: str = field(default_factory=lambda: os.urandom(16).hex())
+    workflow: EagerWorkflow | None = None
+    state: str = "waiting"
+    started_at_ms: int | None = None
+    ended_at_ms: int | None = None
+    is_read: bool = False  #: whether the test has looked at the job since its end
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """The outcome of a workflow, for its parent."""
+        if self.state == "canceled":
+            return Outcome.of_error(f"job {self.spec.id} was canceled")
+        return self.calls[0].outcome
+
+    @property
+    def failures(self) -> list[Outcome]:
+        return [call.outcome for call in self.calls if call.outcome and call.outcome.error]
+
+    def end(self, state: str) -> None:
+        self.state, self.ended_at_ms = state, _now_ms()
+
+    def tasks(self) -> list[TaskInfo]:
+        found = []
+        for index, call in enumerate(self.calls):
+            state, reason = "canceled" if self.ended_at_ms else self.state, ""
+            if call.outcome is not None:
+                state, reason = "failed" if call.outcome.error else "succeeded", call.outcome.error
+            name = self.spec.groups[0].name
+            found.append(TaskInfo(name, index, state, call.attempts or 1, EXECUTOR, reason=reason))
+        return found
+
+    def info(self) -> JobInfo:
+        spec, group = self.spec, self.spec.groups[0]
+        assert isinstance(group.work, Python)
+        states = [task.state for task in self.tasks()]
+        counts = [states.count(state) for state in ("succeeded", "failed", "canceled", "running", "waiting")]
+        return JobInfo(
+            id=spec.id,
+            uid=self.uid,
+            state=self.state,
+            type="workflow" if spec.durable else "python",
+            project=spec.project,
+            groups=(GroupProgress(group.name, len(states), *counts),),
+            submitted_at_ms=self.submitted_at_ms,
+            started_at_ms=self.started_at_ms,
+            ended_at_ms=self.ended_at_ms,
+            error=next((outcome.error for outcome in self.failures), ""),
+            labels=spec.labels,
+            is_map=not (spec.is_call or spec.durable),
+            function=group.work.function,
+        )
+
+    def rows(self) -> Iterator[Ended]:
+        for task, call in zip(self.tasks(), self.calls, strict=True):
+            if call.outcome is not None:
+                row = Ended(task.group, task.index, task.index + 1, task.attempt, task.state, row=task.index)
+                yield replace(row, error=task.reason)
+
+
+class EagerMasters:
+    """Takes the place of a client's `MasterChannel`. A job runs in the thread that starts it or waits for it."""
+
+    addresses = ("eager",)
+    timeout_s = 1.0
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, EagerJob] = {}
+        self.store = MemoryStore()
+        self._uids = count(1)
+        self._workflows: dict[int, EagerJob] = {}  #: those that have started and not ended, by uid
+
+    # ---- running jobs
+
+    def add(self, spec: JobSpec, calls: list[EagerCall], item: Arguments | None = None) -> EagerJob:
+        """Create a job, and run it unless it has a delay. `item` has the arguments of a workflow."""
+        if spec.id in self.jobs:
+            known = self.jobs[spec.id]
+            if _what_is_called(known.calls) == _what_is_called(calls):
+                return known
+            raise AlreadyExists(f"job {spec.id} exists already, with another function or other arguments")
+        if spec.unique:
+            for known in list(self.jobs.values()):
+                if known.spec.unique == spec.unique and known.ended_at_ms is None:
+                    return known
+        uid = next(self._uids)
+        spec = replace(spec, id=spec.id or f"eager-{uid}")
+        job = self.jobs[spec.id] = EagerJob(spec, uid, calls, _now_ms())
+        if item is not None:
+            job.workflow = EagerWorkflow(spec, job.key, calls[0].function, item, self.store, self._start_child)
+        if not spec.delay_ms and spec.start_at_ms <= job.submitted_at_ms:
+            self._run(job)
+        return job
+
+    def _start_child(self, spec: JobSpec, function: Callable[..., Any], item: Arguments) -> EagerJob | None:
+        if spec.id in self.jobs:
+            return None
+        child = self.add(spec, [EagerCall(function, b"")], item)
+        child.is_read = True  # its parent gets its exception
+        return child
+
+    def _run(self, job: EagerJob) -> None:
+        job.state, job.started_at_ms = "running", _now_ms()
+        if job.workflow is not None:
+            self._workflows[job.uid] = job
+            self._advance_workflows()
+            return
+        failures = 0
+        for index, call in enumerate(job.calls):
+            if job.state == "canceled" or 0 < job.spec.max_failures <= failures:
+                break
+            call.run(job.spec.id, job.key, index, job.spec.groups[0].retry)
+            failures += bool(call.outcome and call.outcome.error)
+        if job.state == "running":
+            job.end("failed" if job.failures else "succeeded")
+
+    def _advance_workflows(self) -> None:
+        """Run all workflows as far as possible. The end of one may be what another one waits for."""
+        has_changed = True
+        while has_changed:
+            has_changed = False
+            for job in list(self._workflows.values()):
+                assert job.workflow is not None
+                has_changed |= job.workflow.advance()
+                if job.workflow.outcome is not None and self._workflows.pop(job.uid, None):
+                    job.calls[0].outcome = job.workflow.outcome
+                    job.end("failed" if job.failures else "succeeded")
+
+    def skip_time(self) -> bool:
+        """Start the jobs that are delayed now, and end the next timer of each workflow. Return whether any was."""
+        delayed = [job for job in self.jobs.values() if job.state == "waiting"]
+        has_skipped = bool(delayed)
+        for job in list(self._workflows.values()):
+            assert job.workflow is not None
+            if not job.workflow.is_replaying:
+                has_skipped |= job.workflow.skip_timer()
+        self._advance_workflows()
+        for job in sorted(delayed, key=lambda job: job.spec.start_at_ms or job.submitted_at_ms + job.spec.delay_ms):
+            if job.state == "waiting":
+                self._run(job)
+        return has_skipped
+
+    def finish(self, job: EagerJob) -> None:
+        """Skip time until a job has ended. Raises FailedPrecondition if it would never end."""
+        if job.state == "waiting":
+            self._run(job)
+        for _ in range(SKIPS_MAX):
+            if job.ended_at_ms is not None:
+                return
+            if not self.skip_time():
+                break
+        signals = job.workflow.awaited_signals() if job.workflow else []
+        reason = f"it waits for the signal {', '.join(signals)}; send it" if signals else "it must end"
+        raise FailedPrecondition(f"in eager mode, the wait for job {job.spec.id} would never end: {reason} first")
+
+    # ---- requests
+
+    def call(self, request: api.Request[Any], **_: Any) -> Any:
+        match request:
+            case api.GetJob():
+                job = self._read(request.id, request.uid)
+                return replace(job.info(), spec=job.spec if request.with_spec else None)
+            case api.ListTasks():
+                tasks = self._read(request.id, request.uid).tasks()[request.start :]
+                return tuple(task for task in tasks if task.state in (request.states or task.state))[: request.limit]
+            case api.WaitJobs():
+                return self._wait(request)
+            case api.ListJobs():
+                return self._list(request)
+            case api.CancelJob():
+                return self._cancel(self.find(request.id, request.uid))
+            case api.SendSignal():
+                return self._signal(self.find(request.id, request.uid), request)
+        raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
+
+    def stream(self, make: Callable[[], api.Request[Any]], **_: Any) -> Iterator[JobUpdate]:
+        request = make()
+        if not isinstance(request, api.WatchJob):
+            raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
+        self.finish(self.find(request.id, request.uid))
+        job = self._read(request.id, request.uid)
+        yield JobUpdate(job.info(), tuple(row for row in job.rows() if row.row >= request.from_row))
+
+    def close(self) -> None:
+        """There is no connection."""
+
+    def find(self, id: str, uid: int = 0) -> EagerJob:
+        job = self.jobs.get(id)
+        if job is None or uid not in (0, job.uid):
+            raise NotFound(f"job {id} not found")
+        return job
+
+    def _read(self, id: str, uid: int) -> EagerJob:
+        job = self.find(id, uid)
+        job.is_read |= job.ended_at_ms is not None
+        return job
+
+    def _wait(self, request: api.WaitJobs) -> tuple[JobInfo, ...]:
+        """A wait with a timeout of 0 only looks at the jobs. Any other wait skips time."""
+        jobs = [job for job in self.jobs.values() if job.uid in request.uids]
+        if request.wait_ms:
+            for job in jobs:
+                self.finish(job)
+        return tuple(job.info() for job in jobs if job.ended_at_ms is not None)
+
+    def _list(self, request: api.ListJobs) -> JobPage:
+        matches = request.filter.matcher()
+        found = []
+        for job in reversed(list(self.jobs.values())):
+            info = job.info()
+            if 0 < request.before_uid <= job.uid or info.state not in (request.filter.state or info.state):
+                continue
+            if matches(info.id, info.type, info.project, info.labels, info.submitted_at_ms):
+                found.append(info)
+        if len(found) <= request.limit:
+            return JobPage(tuple(found))
+        return JobPage(tuple(found[: request.limit]), found[request.limit - 1].uid)
+
+    def _cancel(self, job: EagerJob) -> JobInfo:
+        if job.ended_at_ms is None:
+            job.end("canceled")
+            self._workflows.pop(job.uid, None)
+            self._advance_workflows()
+        return job.info()
+
+    def _signal(self, job: EagerJob, request: api.SendSignal) -> None:
+        if job.workflow is None or job.ended_at_ms is not None:
+            raise FailedPrecondition(f"job {job.spec.id} is not a workflow, or has ended, so it receives no signals")
+        job.workflow.signal(request.name, request.data)
+        self._advance_workflows()
+
+
+def _what_is_called(calls: list[EagerCall]) -> list[tuple[Any, bytes]]:
+    return [(call.function, call.arguments) for call in calls]
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
