@@ -1,0 +1,38 @@
+from functools import cache
+
+from fastapi import FastAPI, HTTPException
+from pydantic import BaseModel, Field
+from reports.tasks import availability
+
+import tiflow
+
+app = FastAPI()
+
+
+class Wanted(BaseModel):
+    servers: list[tuple[str, int]] = Field(min_length=1, max_length=1_000)
+
+
+@cache
+def cluster() -> tiflow.Client:
+    return tiflow.connect(local=False)
+
+
+@app.post("/reports", status_code=202)
+async def start_report(wanted: Wanted):
+    job = await availability.astart(wanted.servers)
+    return {"id": job.id}
+
+
+@app.get("/reports/{id}")
+def show_report(id: str):
+    try:
+        job = cluster().job(id)
+    except (tiflow.NotFound, tiflow.errors.InvalidArgument):
+        raise HTTPException(404) from None
+    info = job.info()
+    if not info.function.endswith("availability"):  # visitors must not read other jobs
+        raise HTTPException(404)
+    if info.state != "succeeded":
+        return {"state": info.state}
+    return {"state": info.state, "report": job.result()}

@@ -1,0 +1,26 @@
+import asyncio
+import socket
+
+import pytest
+from fastapi import HTTPException
+from reports import web
+
+
+@pytest.fixture(autouse=True)
+def without_cluster(tiflow_eager):
+    web.cluster.cache_clear()  # each test has a client of its own
+
+
+def test_a_report_tells_which_servers_are_unreachable():
+    with socket.create_server(("127.0.0.1", 0)) as listening, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        up, down = listening.getsockname(), closed.getsockname()
+        started = asyncio.run(web.start_report(web.Wanted(servers=[up, down])))
+    report = web.show_report(started["id"])["report"]
+    assert list(report.connect_ms) == [f"127.0.0.1:{up[1]}"]
+    assert report.unreachable == [f"127.0.0.1:{down[1]}"]
+
+
+def test_an_unknown_report_is_not_found():
+    with pytest.raises(HTTPException, match="404"):
+        web.show_report("nothing")
