@@ -1,4 +1,4 @@
-"""The fixture `tiflow_cluster`. pytest loads this module in every project that has tiflow, so it imports little."""
+"""The fixtures of tiflow. pytest loads this module in every project that has tiflow, so it imports little."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -7,6 +7,16 @@ import pytest
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
+    from tiflow.testing import EagerClient
+
+
+@pytest.fixture
+def tiflow_eager() -> Iterator["EagerClient"]:
+    """Run tasks and workflows in the process of the test, without a cluster. See `tiflow.testing.eager`."""
+    from tiflow.testing import eager
+
+    with eager() as client:
+        yield client
 
 
 @pytest.fixture(scope="session")

@@ -11,7 +11,7 @@ import tiflow.types
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {"tiflow", "tiflow.cli.plugin", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
-PUBLIC |= {"tiflow.errors", "tiflow.types"}
+PUBLIC |= {"tiflow.django", "tiflow.errors", "tiflow.types"}
 
 
 def test_all_contains_exactly_the_names_that_can_be_imported():

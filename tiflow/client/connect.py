@@ -29,6 +29,7 @@ CONNECT_S = 1.0
 _IDENTITY = ("token", "cert_path", "key_path")
 
 _automatic: dict[object, Client] = {}  #: the client that a call has connected, by the task in which it did
+substitute: Client | None = None  #: in `tiflow.testing.eager`: the client that all code gets instead of its own
 
 
 def connect(
@@ -74,6 +75,8 @@ def connect(
     """
     refuse_in_workflow()
     check_type("local", local, bool | None)
+    if substitute is not None:
+        return substitute
     credentials = {"token": token, "ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
     named: dict[str, Any] = {key: value for key, value in credentials.items() if value != ""}
     if address is not None:
@@ -114,6 +117,8 @@ def current_client() -> Client:
         FailedPrecondition: There is no connection, and no cluster is configured.
     """
     refuse_in_workflow()
+    if substitute is not None:
+        return substitute
     connection = current_connection()
     if connection is not None:
         return cast("Client", connection)

@@ -25,7 +25,9 @@ from tiflow.base.clock import SystemClock
 from tiflow.base.systems import after_fork
 from tiflow.base.values import parse_addresses, parse_duration_ms
 from tiflow.client.contexts import Context
+from tiflow.client.fetch import Fetcher
 from tiflow.client.job_waiter import JobWaiter
+from tiflow.client.outcomes import OutcomeReader
 from tiflow.client.target import choose, is_in_task
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import running
@@ -151,6 +153,10 @@ class Connection:
         from tiflow.client.shipping.uploads import Upload
 
         return Upload(self._blobs, project, dry_run=dry_run)
+
+    def _new_outcome_reader(self, id: str, uid: int, *, pickles: bool, rerun_lost: bool) -> OutcomeReader:
+        fetcher = Fetcher(self._masters, self._executors, id, uid, is_retry=rerun_lost)
+        return OutcomeReader(fetcher, pickles=pickles)
 
     @property
     def _calls(self) -> Any:

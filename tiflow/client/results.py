@@ -84,8 +84,7 @@ class JobReader:
     def __init__(self, client: Connection, id: str, uid: int, *, pickles: bool = True, rerun_lost: bool = False):
         self.is_abandoned = False  #: set by another thread to end the reading at the next update
         self._masters, self._id, self._uid = client._masters, id, uid
-        fetcher = Fetcher(client._masters, client._executors, id, uid, is_retry=rerun_lost)
-        self._reader = OutcomeReader(fetcher, pickles=pickles)
+        self._reader = client._new_outcome_reader(id, uid, pickles=pickles, rerun_lost=rerun_lost)
         self._decode = calls.decode if pickles else decode_plain
         self._job = JobInfo()  #: as of the latest update
         self._updates: Iterator[JobUpdate] | None = None

@@ -9,18 +9,19 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
+from msgspec import msgpack
 
 from tiflow.django import tasks_api
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.python.encoding import encode_plain
+from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.raised import RemoteTraceback
 from tiflow.python.runner import APP_VARIABLE
 from tiflow.python.signatures import check_arguments
@@ -28,6 +29,9 @@ from tiflow.sdk.current import current
 from tiflow.sdk.task import Task
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.options import TASK, Options, check_options
+
+if TYPE_CHECKING:
+    from tiflow.client.job import Job
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -173,7 +177,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
             job = current_client().job(result_id)
             info = job.info()
             task = self._task_of(info.labels)
-            args, kwargs = job._arguments()
+            args, kwargs = _arguments_of(job)
         except (NotFound, InvalidArgument) as error:
             raise tasks_api.TaskResultDoesNotExist(result_id) from error
         result = _new_result(
@@ -264,6 +268,17 @@ def _attempt(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[
         raise
     _set(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
     signals.task_finished.send(Backend, task_result=result)
+
+
+def _arguments_of(job: "Job[Any]") -> tuple[list[Any], dict[str, Any]]:
+    """Raises NotFound."""
+    from tiflow.rpc import api
+
+    match msgpack.decode(job._client._masters.call(api.GetArguments(job.id, job.uid)) or b"\x90"):
+        case [msgpack.Ext() as item] if item.code == ARGUMENTS:
+            args, kwargs = msgpack.decode(item.data)
+            return args, kwargs
+    raise NotFound("the job does not have the arguments of a Django task")
 
 
 def _new_result(task: Any, id: str, args: Sequence[Any], kwargs: Mapping[str, Any], **fields: Any) -> Any:

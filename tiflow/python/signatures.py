@@ -15,7 +15,9 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from tiflow.python.runner import layers
+from tiflow.errors import InvalidArgument
+from tiflow.spec.signatures import match_arguments, signature_text
+from tiflow.python.runner import Function, layers
 from tiflow.spec.call_options import argument_keys
 from tiflow.spec.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
 from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField
@@ -34,6 +36,17 @@ _ANYTHING = (Parameter("args", VAR_POSITIONAL), Parameter("kwargs", VAR_KEYWORD)
 def parameters_of(function: Callable[..., Any]) -> tuple[Parameter, ...]:
     """Describe the parameters of a function, a task or a workflow."""
     return _describe(function)[0]
+
+
+def check_arguments(function: Function, args: abc.Sequence[Any], kwargs: abc.Mapping[str, Any]) -> None:
+    """Raise InvalidArgument if the masters would refuse a call of the deployed function."""
+    if isinstance(function.function, str):
+        return
+    parameters = parameters_of(function.function)
+    try:
+        match_arguments(parameters, len(args), kwargs)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{function.__name__}{signature_text(parameters)}: {error}") from None
 
 
 def from_json(function: Callable[..., Any], text: bytes) -> tuple[list[Any], dict[str, Any]]:

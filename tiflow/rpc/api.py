@@ -179,6 +179,15 @@ class SendSignal(Request[None], frozen=True):
     uid: Count = 0
 
 
+class GetArguments(Request[bytes], frozen=True):
+    """Return the block of items of a job that makes one call; b"" for any other job."""
+
+    right = Right(SUBMITTER, also=(TASK,), job="id", uid="uid")
+    reads = True
+    id: Text
+    uid: Count = 0
+
+
 class ListSteps(Request[StepPage], frozen=True):
     right = Right(VIEWER, is_audited=True, job="id", uid="uid")
     reads = True
@@ -1190,7 +1199,7 @@ METHODS: dict[str, type[Request[Any]]] = {
 #: the methods that a follower answers from its own copy if the caller asks for it
 STALE_READS = frozenset((
     GetJob, ListJobs, ListTasks, GetAttempts, GetErrors, GetTimeline, JobEvents, GetJobStory, ListExecutors,
-    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects, ListSteps,
+    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects, ListSteps, GetArguments,
 ))  # fmt: skip
 
 encode = msgpack.Encoder().encode

@@ -20,7 +20,7 @@ from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of
-from tiflow.python.signatures import parameters_of
+from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import group_spec
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import job_spec
@@ -222,17 +222,6 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     if not function.is_workflow:
         return spec
     return replace(spec, groups=(replace(spec.groups[0], name=MASTER_GROUP, work=replace(work, durable=True)),))
-
-
-def check_arguments(function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    """Raise InvalidArgument if the masters would refuse a call of the deployed function."""
-    if isinstance(function.function, str):
-        return
-    parameters = parameters_of(function.function)
-    try:
-        match_arguments(parameters, len(args), kwargs)
-    except InvalidArgument as error:
-        raise InvalidArgument(f"{function.__name__}{signature_text(parameters)}: {error}") from None
 
 
 def _pickled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

@@ -1,7 +1,10 @@
 """Stands in for the masters: it keeps jobs in memory, runs them, and answers the requests of ordinary `Job`s."""
 
 import os
+import pickle
 import time
+from types import SimpleNamespace
+from tiflow.python.encoding import ARGUMENTS, encode_plain
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
@@ -17,7 +20,7 @@ from tiflow.spec.model import JobSpec, KeptResult, Python
 from tiflow.spec.steps import Outcome
 from tiflow.testing.eager_calls import EagerCall
 from tiflow.testing.eager_steps import EagerWorkflow, MemoryStore
-from tiflow.views.records import Ended, GroupProgress, JobInfo, JobPage, JobUpdate, TaskInfo
+from tiflow.views.records import Ended, GroupProgress, JobInfo, JobPage, JobUpdate, TaskInfo, TaskStep
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
 EXECUTOR = "eager"
@@ -81,6 +84,23 @@ class EagerJob:
             is_map=not (spec.is_call or spec.durable),
             function=group.work.function,
         )
+
+    def arguments(self) -> bytes:
+        """See `api.GetArguments`. Only plain arguments are returned."""
+        if not self.spec.is_call:
+            return b""
+        args, kwargs = pickle.loads(self.calls[0].arguments)
+        data = encode_plain([list(args), kwargs])
+        return msgpack.encode([msgpack.Ext(ARGUMENTS, data)]) if data else b""
+
+    def attempt_log(self) -> SimpleNamespace:
+        group, at_ms = self.spec.groups[0].name, self.started_at_ms or 0
+        steps = tuple(
+            TaskStep(0, at_ms, "placed", group, index, index + 1, attempt, EXECUTOR, "", False)
+            for index, call in enumerate(self.calls)
+            for attempt in range(1, call.attempts + 1)
+        )
+        return SimpleNamespace(steps=steps, omitted=0)
 
     def rows(self) -> Iterator[Ended]:
         for task, call in zip(self.tasks(), self.calls, strict=True):
@@ -194,6 +214,12 @@ class EagerMasters:
             case api.ListTasks():
                 tasks = self._read(request.id, request.uid).tasks()[request.start :]
                 return tuple(task for task in tasks if task.state in (request.states or task.state))[: request.limit]
+            case api.GetArguments():
+                return self.find(request.id, request.uid).arguments()
+            case api.GetJobStory():
+                return self.find(request.id, request.uid).attempt_log()
+            case api.JobEvents():
+                return SimpleNamespace(events=())
             case api.WaitJobs():
                 return self._wait(request)
             case api.ListJobs():
@@ -241,7 +267,7 @@ class EagerMasters:
             info = job.info()
             if 0 < request.before_uid <= job.uid or info.state not in (request.filter.state or info.state):
                 continue
-            if matches(info.id, info.type, info.project, info.labels, info.submitted_at_ms):
+            if matches(info.id, info.type, info.project, info.labels, info.submitted_at_ms, info.function):
                 found.append(info)
         if len(found) <= request.limit:
             return JobPage(tuple(found))

@@ -97,6 +97,7 @@ class Services:
             api.RerunLost: self.jobs.rerun_lost,
             api.GetGrid: self.jobs.get_grid,
             api.SendSignal: self.jobs.send_signal,
+            api.GetArguments: self.jobs.get_arguments,
             api.ListSteps: self.jobs.list_steps,
             api.StartCall: self.calls.start_call,
             api.AddGroups: self.pools.add_groups,

@@ -416,6 +416,12 @@ class JobService:
                 raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended") from None
         leader.wake()
 
+    async def get_arguments(self, request: api.GetArguments, caller: Caller) -> bytes:
+        _, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if not job.spec.is_call:
+            return b""
+        return b"".join(job.spec.groups[0].items)
+
     async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if not job.spec.durable:

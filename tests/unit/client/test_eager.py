@@ -1,0 +1,130 @@
+"""`tiflow.testing.eager`."""
+
+import asyncio
+import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import tiflow
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.testing import eager
+
+
+@tiflow.task
+def echo(value):
+    return value
+
+
+@tiflow.task
+async def divide(a, b):
+    await asyncio.sleep(0)
+    return a / b
+
+
+@tiflow.task(retries=2, retry_on=OSError, backoff="1h")
+def flaky(failures, error=OSError):
+    tiflow.current().report(1, 2)
+    if tiflow.current().attempt <= failures:
+        raise error(f"attempt {tiflow.current().attempt}")
+    return tiflow.current().attempt
+
+
+@tiflow.workflow
+def approval(amount):
+    try:
+        return echo([amount, tiflow.signal("approved").result(timeout="2d")])
+    except TimeoutError:
+        return "expired"
+
+
+@tiflow.workflow
+def order(size):
+    tiflow.sleep("3d")
+    large = echo.submit(b"x" * size)
+    child = approval.options(id="child").submit(divide.submit(flaky(2), 2))
+    return len(echo(large)), flaky.submit(1), child
+
+
+@tiflow.workflow
+def unrepeatable():
+    return echo.submit(uuid.uuid4()).result()
+
+
+def test_calls_return_ordinary_jobs_and_futures(tiflow_eager):
+    value = {"set": {1}, "large": b"x" * 100_000}
+    job = echo.options(id="one", labels={"a": "b"}).start(value)
+    assert type(job) is tiflow.Job
+    assert job.result() == value
+    assert tiflow.connect().job("one").result(timeout=0) == value
+    assert tiflow.gather([echo.submit([job, echo.submit(2)]), *divide.map([2, 6], b=2)]) == [[value, 2], 1, 3]
+    assert echo.start_map([1]).result() == [1]
+    assert [one.id for one in tiflow_eager.jobs(labels={"a": "b"})] == ["one"]
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(echo.start, 3).result().result() == 3
+    with pytest.raises(AlreadyExists):
+        echo.options(id="one").start(2)
+    with pytest.raises(FailedPrecondition, match="not available in eager mode"):
+        tiflow_eager.command(["true"])
+
+
+async def test_calls_work_in_an_event_loop(tiflow_eager):
+    assert await (await divide.astart(6, 2)) == await divide.submit(6, 2) == 3
+
+
+def test_a_test_fails_where_the_cluster_would(tiflow_eager):
+    given = [1]
+    tiflow.task(list.clear).start(given).result()
+    assert given == [1]
+    with pytest.raises(InvalidArgument, match="cannot be pickled"):
+        echo.start(x for x in "ab")
+    with pytest.raises(InvalidArgument, match=r"echo\(value\)"):
+        echo.start(other=1)
+    with pytest.raises(TypeError, match="pickle"):
+        tiflow.task(lambda: (x for x in "ab")).submit().result()
+    with pytest.raises(InvalidArgument, match="does not apply to submit"):
+        echo.options(id="x").submit(1)
+    with pytest.raises(tiflow.TaskFailed, match="the replay differs"):
+        unrepeatable.start().result()
+
+
+def test_retries_do_not_wait(tiflow_eager):
+    assert flaky.start(2).result() == flaky.submit(2).result() == 3
+    with pytest.raises(OSError, match="attempt 3"):
+        flaky.start(3).result()
+    with pytest.raises(KeyError, match="attempt 1"):
+        flaky.start(3, KeyError).result()
+
+
+@pytest.mark.parametrize("call", [divide.start, divide.submit])
+def test_a_failure_that_nobody_reads_fails_the_block(call):
+    with pytest.raises(AssertionError, match=r"never retrieved.*divide.*ZeroDivisionError") as raised, eager():
+        call(1, 0)
+    assert isinstance(raised.value.__cause__, ZeroDivisionError)
+
+
+def test_a_delayed_job_waits_until_the_test_skips_time(tiflow_eager):
+    later = echo.options(delay="1h", unique="key")
+    first, canceled = later.start(1), echo.options(delay=5).start(2)
+    assert later.start(2) == first
+    with pytest.raises(TimeoutError):
+        first.result(timeout=0)
+    canceled.cancel()
+    tiflow_eager.skip_time()
+    assert (first.info().state, canceled.info().state) == ("succeeded", "canceled")
+    assert later.start(3).result() == 3
+
+
+def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):
+    job = order.start(100_000)
+    assert job.info().state == "running"
+    tiflow_eager.job("child").signal("approved", "yes")
+    assert job.result(timeout=0) == (100_000, 2, [1.5, "yes"])
+    assert approval.start(1).result() == "expired"
+
+
+def test_importing_is_cheap():
+    code = "import sys, tiflow.testing; sys.exit(any(name in sys.modules for name in ('asyncio', 'msgspec')))"
+    subprocess.run([sys.executable, "-c", code], check=True)
