@@ -24,9 +24,16 @@ def add_note(error: BaseException) -> str:
             remedy = _for_module(error.name, running.group)
         elif isinstance(error, FileNotFoundError) and error.filename and running.group:
             remedy = _for_file(os.fsdecode(error.filename), running.group)
+        elif _lacks_django_setup(error) and running.group and not running.group.setup:
+            remedy = 'Django needs the options setup="django:setup" and env={"DJANGO_SETTINGS_MODULE": ...}'
         if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):
             error.add_note(_NOTE + remedy)
     return remedy
+
+
+def _lacks_django_setup(error: BaseException) -> bool:
+    kind = type(error)
+    return kind.__module__ == "django.core.exceptions" and kind.__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
 
 
 def for_load(error: BaseException) -> str:

@@ -3,7 +3,6 @@
 import os
 import pickle
 import time
-from types import SimpleNamespace
 from tiflow.python.encoding import ARGUMENTS, encode_plain
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -20,7 +19,7 @@ from tiflow.spec.model import JobSpec, KeptResult, Python
 from tiflow.spec.steps import Outcome
 from tiflow.testing.eager_calls import EagerCall
 from tiflow.testing.eager_steps import EagerWorkflow, MemoryStore
-from tiflow.views.records import Ended, GroupProgress, JobInfo, JobPage, JobUpdate, TaskInfo, TaskStep
+from tiflow.views.records import Ended, EventPage, JobStory, GroupProgress, JobInfo, JobPage, JobUpdate, TaskInfo, TaskStep
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
 EXECUTOR = "eager"
@@ -93,14 +92,14 @@ class EagerJob:
         data = encode_plain([list(args), kwargs])
         return msgpack.encode([msgpack.Ext(ARGUMENTS, data)]) if data else b""
 
-    def attempt_log(self) -> SimpleNamespace:
+    def attempt_log(self) -> JobStory:
         group, at_ms = self.spec.groups[0].name, self.started_at_ms or 0
         steps = tuple(
             TaskStep(0, at_ms, "placed", group, index, index + 1, attempt, EXECUTOR, "", False)
             for index, call in enumerate(self.calls)
             for attempt in range(1, call.attempts + 1)
         )
-        return SimpleNamespace(steps=steps, omitted=0)
+        return JobStory(steps, 0)
 
     def rows(self) -> Iterator[Ended]:
         for task, call in zip(self.tasks(), self.calls, strict=True):
@@ -219,7 +218,7 @@ class EagerMasters:
             case api.GetJobStory():
                 return self.find(request.id, request.uid).attempt_log()
             case api.JobEvents():
-                return SimpleNamespace(events=())
+                return EventPage(())
             case api.WaitJobs():
                 return self._wait(request)
             case api.ListJobs():

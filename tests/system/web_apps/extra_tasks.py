@@ -1,0 +1,138 @@
+"""Further tasks for a copy of the Django example, and the checks that `test_examples.py` runs in its shell."""
+
+import asyncio
+import os
+import time
+from datetime import timedelta
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connection, transaction
+from django.utils import timezone
+from shop.models import Order
+
+import tiflow
+import tiflow.django
+from tiflow.django import start_on_commit
+from tiflow.django.tasks_api import TaskResultDoesNotExist
+from tiflow.errors import InvalidArgument
+
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+used = []  #: the SQLite connections of earlier calls in this process
+
+
+@task(takes_context=True, priority=-7)
+@tiflow.django.options(retries=1, backoff=0)
+def second_attempt(context, value, *, fail=False):
+    if fail or context.attempt == 1:
+        raise LookupError(f"attempt {context.attempt}")
+    return context.task_result.id, value
+
+
+@task
+@tiflow.django.options(calls_per_worker=10)
+async def count_orders():
+    return await Order.objects.acount()
+
+
+def note_connection():
+    """Return how many connections of earlier calls are still open."""
+    connection.settings_dict["CONN_MAX_AGE"] = 0
+    Order.objects.count()
+    still_open = sum(map(_is_open, used))
+    used.append(connection.connection)
+    return still_open
+
+
+def _is_open(raw):
+    try:
+        return raw.total_changes >= 0
+    except connection.Database.ProgrammingError:
+        return False
+
+
+@tiflow.task
+def query():
+    return note_connection(), len(used)
+
+
+@tiflow.task
+async def query_async():
+    return await sync_to_async(note_connection)(), len(used)
+
+
+@tiflow.task(calls_per_worker=10)
+async def query_shared():
+    return await sync_to_async(note_connection)(), len(used)
+
+
+@tiflow.workflow
+def query_in_steps():
+    return [query(), query_async(), query()]
+
+
+def finished(result):
+    tiflow.connect().job(result.id).wait("2m")
+    result.refresh()
+    return result
+
+
+def check_backend():
+    run_after = timezone.now() + timedelta(seconds=1)
+    result = second_attempt.using(queue_name="mail", run_after=run_after).enqueue((1, {"a": 2}))
+    assert result.status == "READY"
+    result = second_attempt.get_result(finished(result).id)
+    assert (result.status, result.attempts, result.errors) == ("SUCCESSFUL", 2, [])
+    assert (result.args, result.return_value) == ([[1, {"a": 2}]], [result.id, [1, {"a": 2}]])
+    assert (result.task.priority, result.task.queue_name, result.task.run_after) == (-7, "mail", run_after)
+    assert result.enqueued_at <= result.started_at <= result.finished_at
+
+    failed = finished(second_attempt.enqueue(1, fail=True))
+    assert (failed.status, failed.errors[0].exception_class) == ("FAILED", LookupError)
+    assert "attempt 2" in failed.errors[0].traceback
+    assert second_attempt.get_result(failed.id).kwargs == {"fail": True}
+    assert finished(asyncio.run(count_orders.aenqueue())).return_value == Order.objects.count()
+
+    later = count_orders.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
+    assert count_orders.get_result(later.id).status == "READY"
+    tiflow.connect().job(later.id).cancel()
+    assert finished(later).errors[0].exception_class is tiflow.Canceled
+
+    for id in ("missing", "", "no id/" * 999, query.start().id):
+        with pytest.raises(TaskResultDoesNotExist):
+            count_orders.get_result(id)
+    with pytest.raises(InvalidArgument, match="value"):
+        second_attempt.enqueue()
+    with pytest.raises(InvalidArgument, match="64 KiB"):
+        second_attempt.enqueue("x" * 70_000)
+
+    with transaction.atomic():
+        dropped = [start_on_commit(query), start_on_commit(count_orders)]
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        kept = [start_on_commit(query), start_on_commit(count_orders)]
+        assert not {job.id for job in tiflow.connect().jobs()} & {*dropped, *kept}
+    assert [tiflow.connect().job(id).wait("2m").state for id in kept] == ["succeeded"] * 2
+
+
+def check_cluster():
+    check_backend()
+    for function in (query, query_async, query_shared):
+        deadline_s = time.monotonic() + 120
+        while (answer := function.start().result())[1] < 3:  # until a process has served three calls
+            assert time.monotonic() < deadline_s
+        assert answer[0] == 0
+    assert [still_open for still_open, _ in query_in_steps.start().result()] == [0, 0, 0]
+
+    del os.environ["TIFLOW_APP"]
+    with pytest.raises(ImproperlyConfigured, match="TIFLOW_APP is not set"):
+        count_orders.enqueue()
+    env = {name: os.environ[name] for name in ("DJANGO_SETTINGS_MODULE", "SHOP_DATA_DIR")}
+    assert query_in_steps.options(setup="django:setup", env=env).start().result()
+    with pytest.raises(tiflow.TaskFailed, match="django:setup"):
+        query.start().result()
