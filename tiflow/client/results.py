@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, TypeVar
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import OwnThread
 from tiflow.client.connection import Connection
-from tiflow.client.fetch import Fetcher, Kept
+from tiflow.client.fetch import Kept
 from tiflow.client.job_list import LIST_MAX
-from tiflow.client.outcomes import FETCH_THREADS, Outcome, OutcomeReader
+from tiflow.client.outcomes import FETCH_THREADS, Outcome
 from tiflow.client.threads import WAIT_S_MAX, Threads, resolve
 from tiflow.errors import Canceled, NotFound, TaskFailed
 from tiflow.python.encoding import NoJson, decode_plain

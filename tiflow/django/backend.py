@@ -42,7 +42,13 @@ _SET_BY_DJANGO = {
     "id": "each result has an id of its own",
     "unique": "each enqueue needs a result of its own; use @tiflow.task",
 }
-_STATUSES = {"waiting": "READY", "paused": "READY", "succeeded": "SUCCESSFUL", "failed": "FAILED", "canceled": "FAILED"}
+_STATUSES = {
+    "waiting": "READY",
+    "paused": "READY",
+    "succeeded": "SUCCESSFUL",
+    "failed": "FAILED",
+    "canceled": "FAILED",
+}
 
 
 def options(**given: Unpack[Options]) -> Callable[[F], F]:
@@ -113,7 +119,9 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
         if not isinstance(task, DjangoTask):
-            raise tasks_api.InvalidTask(f"{task.name} was declared for another backend; write @task(backend={self.alias!r})")
+            raise tasks_api.InvalidTask(
+                f"{task.name} was declared for another backend; write @task(backend={self.alias!r})"
+            )
         for name in self._queue_options.get(task.queue_name, {}).keys() & getattr(task.func, _OPTIONS, {}).keys():
             raise tasks_api.InvalidTask(f"{task.name} and its queue {task.queue_name} both set {name}; remove one")
 
@@ -134,7 +142,7 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
         self.validate_task(task)
         if connect.substitute is None and not os.environ.get(APP_VARIABLE):
             raise ImproperlyConfigured(
-                f"{task.name} cannot be enqueued, because {APP_VARIABLE} is not set; run `tiflow deploy` or `tiflow dev`, "
+                f"{task.name} cannot be enqueued, because {APP_VARIABLE} is not set; run `tiflow deploy`, "
                 f"and set {APP_VARIABLE} to the name of the app. In tests, use tiflow.testing.eager"
             )
         args, kwargs = normalize_json(args), normalize_json(kwargs)
@@ -158,7 +166,11 @@ class Backend(tasks_api.BaseTaskBackend):  # type: ignore[misc]
     def _job_options(self, task: Any) -> dict[str, Any]:
         given = dict(self._queue_options.get(task.queue_name, {}))
         given["priority"] = 50 + int(math.copysign(math.ceil(abs(task.priority) / 2), task.priority))
-        labels = {"django-task": task.module_path, "queue": task.queue_name, "django-priority": str(int(task.priority))}
+        labels = {
+            "django-task": task.module_path,
+            "queue": task.queue_name,
+            "django-priority": str(int(task.priority)),
+        }
         if task.run_after is not None:
             given["delay"] = task.run_after.astimezone(UTC)  # without USE_TZ, it is a local time
             labels["run-after"] = task.run_after.isoformat()

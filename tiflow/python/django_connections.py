@@ -1,24 +1,26 @@
 """Treats each call in a worker process as Django treats a request: database connections do not outlive their
-`CONN_MAX_AGE`, and a connection that has broken is replaced. This applies as soon as the process has loaded Django."""
+`CONN_MAX_AGE`, and a connection that has broken is replaced. This applies once Django is loaded."""
 
 import sys
-from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
+from types import CoroutineType
 from typing import Any
 
 
-def is_in_use() -> bool:
-    return "django.db" in sys.modules and sys.modules["django.conf"].settings.configured
+def is_configured() -> bool:
+    return bool(sys.modules["django.conf"].settings.configured)
 
 
-@contextmanager
-def like_request() -> Iterator[None]:
-    """Close the unusable and expired connections of this thread before and after the block."""
+def like_request(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call a function, and close the unusable and expired connections of this thread before and after it."""
     _close_old()
     try:
-        yield
+        value = function(*args, **kwargs)
     finally:
         _close_old()
+    if type(value) is CoroutineType:
+        return like_async_request(value)
+    return value
 
 
 async def like_async_request(call: Awaitable[Any]) -> Any:

@@ -33,7 +33,10 @@ def add_note(error: BaseException) -> str:
 
 def _lacks_django_setup(error: BaseException) -> bool:
     kind = type(error)
-    return kind.__module__ == "django.core.exceptions" and kind.__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
+    return kind.__module__ == "django.core.exceptions" and kind.__name__ in (
+        "AppRegistryNotReady",
+        "ImproperlyConfigured",
+    )
 
 
 def for_load(error: BaseException) -> str:

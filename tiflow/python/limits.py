@@ -98,10 +98,12 @@ def check_plain_call(function: Function) -> None:
     running attempt holds already. A rate or a key cannot be shared in this way.
     """
     options, group = function.explicit_options, running.group
-    if group is None or not ("limit" in options or "concurrency" in options):
+    if not ("limit" in options or "concurrency" in options):
         return
     if (call := running.shared_call.get()) is not None:
         group = call.group
+    if group is None:
+        return
     called = layers(running.callee.get())
     if any(isinstance(layer, Function) and layer.function is function.function for layer in called):
         running.callee.set(None)

@@ -1,13 +1,14 @@
 """Calls a user's function in a worker process."""
 
 import os
+import sys
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
-from tiflow.python import progress
+from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
 from tiflow.spec.model import Attachment, GroupSpec, Packages
 
@@ -56,6 +57,8 @@ class Attempt(NamedTuple):
     mask: Callable[[str], str] | None = None  #: hides secrets in a text
     #: the globals of the script that come with the code of the job, so that each of its processes has them
     definitions: Mapping[str, object] = {}
+    #: in eager mode: collects the functions of steps and children by their name and pickle, so that none is loaded
+    functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] | None = None
 
 
 class CurrentAttempt(NamedTuple):
@@ -170,7 +173,10 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     callee.set(function)
     pid = os.getpid()
     try:
-        value = function(*args, **kwargs)
+        if _has_django():
+            value = django_connections.like_request(function, args, kwargs)
+        else:
+            value = function(*args, **kwargs)
         kind = type(value)
         if kind is CoroutineType and (call := shared_call.get()) is not None and not is_imported_code():
             value = call.run_coroutine(value)
@@ -195,10 +201,17 @@ async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
     pid = os.getpid()
     value = function(*args, **kwargs)
     if hasattr(value, "__await__"):
+        if _has_django():
+            value = django_connections.like_async_request(value)
         value = await value
     if os.getpid() != pid:
         exit_process()
     return value
+
+
+def _has_django() -> bool:
+    """Eager calls must not close the connections of their test."""
+    return "django.db" in sys.modules and group is not None and django_connections.is_configured()
 
 
 class importing:

@@ -16,11 +16,18 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.signatures import match_arguments, signature_text
 from tiflow.python.runner import Function, layers
 from tiflow.spec.call_options import argument_keys
 from tiflow.spec.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
-from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, RecordField
+from tiflow.spec.signatures import (
+    VAR_KEYWORD,
+    VAR_POSITIONAL,
+    Hint,
+    Parameter,
+    RecordField,
+    match_arguments,
+    signature_text,
+)
 
 _SCALAR_KINDS: dict[Any, str] = {wanted: kind for kind, (wanted, _) in SCALARS.items()} | {PurePath: "path"}
 _ARRAY_KINDS: dict[Any, str] = {

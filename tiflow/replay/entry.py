@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec import convert
 
+from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskStopped
 from tiflow.python import calls, running
 from tiflow.python.raised import CallFailed, Raised
@@ -34,20 +35,19 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
         arguments = convert(item, Arguments)
     except ValueError as error:
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
-    run_item = _run_step if arguments.step else _run_job
+    run_item = _run_step if arguments.step else run_job
     with closing(Store(process, attempt)) as store:
         return run_item(process, attempt, function, arguments, store)
 
 
-def _run_job(
-    process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
-) -> bytes:
+def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store) -> bytes:
+    """Replay the function of a workflow, and return its encoded result. Raises CallFailed and Leaving."""
     process.unwinds = False
     promotions = _promotions()
     replay = None
     try:
         replay = Replay(process, attempt, store)
-        job_id = os.environ.get("TIFLOW_JOB_ID", "")
+        job_id = task_variables().get("TIFLOW_JOB_ID", "")
         running.set_current(CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence))
         workflow_runner.set(replay)
         try:

@@ -24,6 +24,8 @@ def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
     module, name = getattr(function, "__module__", ""), getattr(function, "__qualname__", name_of(function))
     is_in_code = calls.has_name(function) or (module == "__main__" and attempt.definitions.get(name) is function)
     functions = () if is_in_code else (pickler.dump_for_call(function)[0],)
+    if attempt.functions is not None:
+        attempt.functions[f"{module}:{name}", functions] = function
     assert isinstance(attempt.spec.work, Python)
     return replace(attempt.spec.work, function=f"{module}:{name}", functions=functions)
 

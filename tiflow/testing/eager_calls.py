@@ -14,7 +14,7 @@ from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, running
 from tiflow.python.raised import Raised
 from tiflow.spec.failures import is_retried
-from tiflow.spec.model import RetryPolicy
+from tiflow.spec.model import GroupSpec, RetryPolicy
 from tiflow.spec.steps import Outcome
 
 T = TypeVar("T")
@@ -31,14 +31,14 @@ class EagerCall:
     attempts: int = 0
     outcome: Outcome | None = None  #: None until the call has ended
 
-    def run(self, job_id: str, job_key: str, index: int, retry: RetryPolicy) -> None:
+    def run(self, job_id: str, job_key: str, index: int, group: GroupSpec) -> None:
         """Run attempts, without any pause between them, until one succeeds or no retry is left."""
-        failures = 0
+        failures, retry = 0, group.retry
         while self.outcome is None:
             self.attempts += 1
             variables = attempt_variables(job_id, job_key, index, self.attempts)
             try:
-                self.outcome = Outcome(as_attempt(variables, self._attempt))
+                self.outcome = Outcome(as_attempt(variables, group, self._attempt))
             except KeyboardInterrupt:
                 raise
             except BaseException as error:  # noqa: BLE001  whatever the user raises
@@ -79,7 +79,7 @@ def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> di
     }
 
 
-def as_attempt(variables: dict[str, str], function: Callable[[], T]) -> T:
+def as_attempt(variables: dict[str, str], group: GroupSpec, function: Callable[[], T]) -> T:
     """Call a function with new context variables, as a worker process would.
 
     The function runs in the caller's thread, where it sees the database transaction of the test. Only a thread with
@@ -88,7 +88,7 @@ def as_attempt(variables: dict[str, str], function: Callable[[], T]) -> T:
 
     def attempt() -> T:
         call_variables.set(variables)
-        running.shared_call.set(_AttemptState())
+        running.shared_call.set(_AttemptState(group))
         with running.at_end_of_task():
             return function()
 
@@ -106,9 +106,11 @@ def _has_running_loop() -> bool:
     return True
 
 
+@dataclass
 class _AttemptState:
     """See `running.SharedCall`."""
 
+    group: GroupSpec
     current: running.CurrentAttempt | None = None
     at_end: ExitStack | None = None
 

@@ -17,16 +17,17 @@ from tiflow.client.threads import resolve
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import calls, pickler, workflows
 from tiflow.python.future import Future, JobFuture
-from tiflow.python.limits import KeyReader
+from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of
 from tiflow.python.signatures import check_arguments
 from tiflow.python.specs import group_spec
 from tiflow.spec.failures import describe
 from tiflow.spec.job_file import job_spec
+from tiflow.spec.limit_option import parse_limits
+from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
-from tiflow.spec.options import FOLLOW_UPS, SCHEDULE_KINDS, START, SUBMIT, WORKFLOW, check_options, retry_policy
-from tiflow.spec.signatures import match_arguments, signature_text
+from tiflow.spec.options import FOLLOW_UPS, SCHEDULE_KINDS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.testing.eager_calls import EagerCall
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerJob, EagerMasters
 from tiflow.views.records import JobUpdate
@@ -158,6 +159,7 @@ class _Runner:
 
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
         given = check_options(function.explicit_options, SUBMIT)
+        group = _spec_of(function, given, is_call=True).groups[0]
         keys, futures = KeyReader(function, given), []
         for args, kwargs in arguments:
             future = _EagerFuture()
@@ -165,7 +167,7 @@ class _Runner:
             try:
                 keys.keys(args, kwargs)
                 call = EagerCall(callable_of(function), pickler.dumps((args, kwargs), _value_of))
-                call.run("eager", os.urandom(16).hex(), 0, retry_policy(given))
+                call.run("eager", os.urandom(16).hex(), 0, group)
                 assert call.outcome is not None
                 future.set_result(calls.decode(cast("bytes", call.outcome.data)))
             except KeyboardInterrupt:
@@ -217,11 +219,14 @@ class _Runner:
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:
     applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
     work = Python(f"{function.__module__}:{function.__qualname__}")
-    spec = job_spec((group_spec("main", work, applied),), applied, is_call=is_call)
+    spec = job_spec((group_spec("main", Python("any:function"), applied),), applied, is_call=is_call)
     submission.check(replace(spec, id=spec.id or "any"))
-    if not function.is_workflow:
-        return spec
-    return replace(spec, groups=(replace(spec.groups[0], name=MASTER_GROUP, work=replace(work, durable=True)),))
+    # The limits only serve the rule that a plain call must not escape them.
+    limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
+    group = replace(spec.groups[0], work=work, limits=tuple(map(LimitUse, limits)))
+    if function.is_workflow:
+        group = replace(group, name=MASTER_GROUP, work=replace(work, durable=True))
+    return replace(spec, groups=(group,))
 
 
 def _pickled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

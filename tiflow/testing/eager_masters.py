@@ -3,7 +3,6 @@
 import os
 import pickle
 import time
-from tiflow.python.encoding import ARGUMENTS, encode_plain
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
@@ -13,13 +12,24 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.python.encoding import ARGUMENTS, encode_plain
 from tiflow.python.workflows import Arguments
 from tiflow.rpc import api
-from tiflow.spec.model import JobSpec, KeptResult, Python
+from tiflow.spec.model import JobSpec, Python
 from tiflow.spec.steps import Outcome
 from tiflow.testing.eager_calls import EagerCall
 from tiflow.testing.eager_steps import EagerWorkflow, MemoryStore
-from tiflow.views.records import Ended, EventPage, JobStory, GroupProgress, JobInfo, JobPage, JobUpdate, TaskInfo, TaskStep
+from tiflow.views.records import (
+    Ended,
+    EventPage,
+    GroupProgress,
+    JobInfo,
+    JobPage,
+    JobStory,
+    JobUpdate,
+    TaskInfo,
+    TaskStep,
+)
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
 EXECUTOR = "eager"
@@ -159,7 +169,7 @@ class EagerMasters:
         for index, call in enumerate(job.calls):
             if job.state == "canceled" or 0 < job.spec.max_failures <= failures:
                 break
-            call.run(job.spec.id, job.key, index, job.spec.groups[0].retry)
+            call.run(job.spec.id, job.key, index, job.spec.groups[0])
             failures += bool(call.outcome and call.outcome.error)
         if job.state == "running":
             job.end("failed" if job.failures else "succeeded")

@@ -128,7 +128,7 @@ class EagerWorkflow:
         run = partial(run_job, self, self._attempt(), self._function, self._item, self._store)
         self.is_replaying = True
         try:
-            result = as_attempt(self._variables(), run)
+            result = as_attempt(self._variables(), self._spec.groups[0], run)
             if not self.is_leaving:
                 self.outcome = Outcome(result)
         except CallFailed as error:
@@ -232,8 +232,9 @@ class EagerWorkflow:
             call.failures += 1
             retry = policy if may_retry(policy, call.failures) else None
             arguments = function, item.step, item.path, call.failures, pickled, inputs, retry
+            run = partial(perform, *arguments, self, self._attempt(), self._store)
             try:
-                return as_attempt(self._variables(), partial(perform, *arguments, self, self._attempt(), self._store))
+                return as_attempt(self._variables(), call.group, run)
             except CallFailed:
                 continue
 

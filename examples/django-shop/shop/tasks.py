@@ -2,10 +2,10 @@ from django.core.mail import EmailMessage
 from django.db import OperationalError
 from django.db.models import Sum
 from django_tasks import task  # with Django 6: from django.tasks import task
-from shop.models import Order
 
 import tiflow
 import tiflow.django
+from shop.models import Order
 
 PRICE_CENTS = 1_250
 

@@ -2,8 +2,8 @@ from unittest import mock
 
 from django.core import mail
 from django.test import TestCase
-from shop.tasks import revenue
 
+from shop.tasks import revenue
 from tiflow.testing import eager
 
 

@@ -3,9 +3,9 @@ from django.db import transaction
 from django.http import JsonResponse
 from django.shortcuts import get_object_or_404
 from django.views.decorators.http import require_GET, require_POST
+
 from shop.models import Order
 from shop.tasks import send_invoice
-
 from tiflow.django import start_on_commit
 
 

@@ -2,9 +2,9 @@ from functools import cache
 
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field
-from reports.tasks import availability
 
 import tiflow
+from reports.tasks import availability
 
 app = FastAPI()
 
