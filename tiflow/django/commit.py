@@ -44,7 +44,7 @@ def start_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> str:
         args, kwargs = pickle.loads(pickler.dumps((args, kwargs)))
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"the arguments cannot be pickled: {describe(error)}") from error
-    id = task.explicit_options.get("id", id)
+    id = str(task.explicit_options.get("id", id))
     with_id = task.options(id=id)  # type: ignore[attr-defined]
     transaction.on_commit(lambda: with_id.start(*args, **kwargs))
     return id

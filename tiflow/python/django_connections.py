@@ -29,7 +29,7 @@ async def like_async_request(call: Awaitable[Any]) -> Any:
     from asgiref.sync import ThreadSensitiveContext, sync_to_async
     from django.db import connections
 
-    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+    async with ThreadSensitiveContext():
         try:
             return await call
         finally:

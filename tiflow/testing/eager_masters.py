@@ -182,7 +182,8 @@ class EagerMasters:
             for job in list(self._workflows.values()):
                 assert job.workflow is not None
                 has_changed |= job.workflow.advance()
-                if job.workflow.outcome is not None and self._workflows.pop(job.uid, None):
+                if job.workflow.outcome is not None and job.uid in self._workflows:
+                    del self._workflows[job.uid]
                     job.calls[0].outcome = job.workflow.outcome
                     job.end("failed" if job.failures else "succeeded")
 

@@ -183,7 +183,6 @@ class EagerWorkflow:
         if request.group is not None:
             for item in _items(request.group):
                 self._queued[item.step] = _QueuedCall(request.group, item, int(request.has_failed))
-        self._run_ready_steps()
         if request.awaits:
             self._waits += 1
             if not self._settle(request.awaits, request.after):
