@@ -40,7 +40,7 @@ class WebApp:
         settings["env"] = {**settings.get("env", {}), **shared}
         (self.root / "pyproject.toml").write_text(tomlkit.dumps(project))
         self._env = os.environ | cluster.client_environment() | shared
-        self._env |= {"PYTHONPATH": str(REPOSITORY), "TIFLOW_APP": str(settings["app"])}
+        self._env |= {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY), "TIFLOW_APP": str(settings["app"])}
         self._server: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:

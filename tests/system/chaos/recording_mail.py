@@ -18,6 +18,8 @@ class Backend(BaseEmailBackend):
         call = f"{uuid.uuid4().hex} {message.to[0]} {message.subject.split()[-1]} {VERSION}"
         with open(settings.DATA_DIR / "record", "ab", buffering=0) as record:
             for tick in range(TICKS + 1):
+                while tick and message.to[0].startswith("held") and not (settings.DATA_DIR / "release").exists():
+                    time.sleep(0.01)
                 if tick:
                     time.sleep(float(os.environ["MAIL_S"]) / TICKS)
                 record.write(f"{time.monotonic()} {call}\n".encode())

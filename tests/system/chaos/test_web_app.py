@@ -18,6 +18,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.web_apps import WebApp
 
 CONCURRENCY = 4  #: of the limit `mail` in the example; the cluster has twice as many slots
+HELD = 4 * CONCURRENCY  #: the first orders; their mails wait until the test has seen the concurrency reached
 PRICE_CENTS = 1_250
 MAIL_BACKEND = Path(__file__).with_name("recording_mail.py")
 
@@ -106,6 +107,8 @@ def test_accepted_orders_get_their_invoices_within_the_limits(
     def order(number: int) -> None:
         """Neighboring orders have the same customer, so that they would run together without its limit."""
         form = {"customer": f"c{number // 2 % 50}@example.com", "quantity": 1 + number % 997}
+        if number < HELD:
+            form["customer"] = f"held{number // 2}@example.com"
         answer = eventually(lambda: app.request("/orders", form=form), 60, retry=(OSError, HTTPException))
         accepted.append((answer, form["quantity"]))
 
@@ -121,13 +124,16 @@ def test_accepted_orders_get_their_invoices_within_the_limits(
         app.start_server()
         began_s = time.monotonic()
         plan = [faults.restart_gunicorn, faults.kill_leader, faults.deploy, faults.kill_executor] * size.rounds
-        share = size.requests // (len(plan) + 1)
-        for position, fault in enumerate(plan):  # each fault meets both requests and running calls
+        share = size.requests // (len(plan) + 2)
+        list(customers.map(order, range(share)))
+        eventually(lambda: record.exists() and record.read_text().count("held") >= CONCURRENCY, 120)
+        record.with_name("release").touch()
+        for position, fault in enumerate(plan, 1):  # each fault meets both requests and running calls
             orders = customers.map(order, range(position * share, (position + 1) * share))
-            wait_for_record(position * share + 1)
+            wait_for_record(position * share - share // 2)
             fault()
             list(orders)
-        list(customers.map(order, range(len(plan) * share, size.requests)))
+        list(customers.map(order, range((len(plan) + 1) * share, size.requests)))
 
         for answer, quantity in accepted:
             assert client.job(answer["invoice"]).result(timeout="5m") == quantity * PRICE_CENTS
