@@ -114,4 +114,5 @@ class Apps:
 
     def list(self) -> list[AppInfo]:
         """Return the apps of all projects that the caller can see, ordered by name."""
-        return list(self._client._masters.call(api.ListApps()))
+        apps = self._client._masters.call(api.ListApps())
+        return list(apps)
