@@ -15,7 +15,7 @@ from tiflow.python.discovery import Found
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.python.workflows import Arguments
 from tiflow.spec.apps import AppFunction, Timing
-from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, changed
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.items import items_encode
 from tiflow.spec.job_file import with_job_options
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
@@ -39,7 +39,6 @@ def build_functions(settings: AppSettings, found: Mapping[str, Found], upload: U
             timing = _timing(function, job)
         except InvalidArgument as error:
             raise InvalidArgument(f"{function.target}: {error}") from None
-        job = changed(job, lambda spec: replace(spec, project=upload.project))
         options = json.encode(function.options | function.follow_ups, order="deterministic")
         functions[name] = AppFunction(function.target, job, function.parameters, options, timing)
     return functions
@@ -53,8 +52,6 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     for key, remedy in _REFUSED.items():
         if key in function.options:
             raise InvalidArgument(f"{key}: does not apply to a deployed function, because {remedy}")
-    if function.options.get("project", upload.project) != upload.project:
-        raise InvalidArgument(f"project = {function.options['project']}: must be {upload.project}, as for the app")
     options = {key: value for key, value in function.options.items() if key != "output"}  # it is for `submit`
     given = check_options(options, DEPLOY if function.is_workflow else _DEPLOYED_TASK)
     deployed = f"{settings.name}/{name}"

@@ -57,8 +57,9 @@ class Apps:
         check_type("project", project, str)
         timeout_ms = duration_ms(timeout, "timeout", 1, DAY_MS)
         client, app = self._client, settings.read_settings(directory)
-        project = project or app.options.get("project") or client.project or DEFAULT_PROJECT
+        project = project or app.options.get("project") or client.project
         name = names.qualified(app.name, project)
+        project = project or DEFAULT_PROJECT  # for which the masters take the project of the token
         try:
             known = self.get(name)
         except NotFound:

@@ -16,6 +16,8 @@ from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.apps import AppFunction, AppVersion, schedule_name
 from tiflow.spec.cron import next_fire_ms, normalize
+from tiflow.spec.follow_ups import changed
+from tiflow.spec.job_file import in_project
 from tiflow.spec.rules import check_fields
 from tiflow.views.apps import AppInfo, Deployment
 
@@ -28,7 +30,8 @@ class AppService:
     async def deploy_app(self, request: api.DeployApp, caller: Caller) -> Deployment:
         check_fields(request.version, "version.")
         given = request.version.functions.items()
-        functions = {name: self._with_defaults(function) async for name, function in in_slices(given)}
+        project = names.project_in(request.name)
+        functions = {name: self._with_defaults(function, project) async for name, function in in_slices(given)}
         return await self._make_current(request, replace(request.version, functions=functions), caller)
 
     async def rollback_app(self, request: api.RollbackApp, caller: Caller) -> Deployment:
@@ -52,7 +55,7 @@ class AppService:
         await self._proposer.propose(DeleteApp(request.name, request.revision, request.force))
         leader.wake()
 
-    def _with_defaults(self, function: AppFunction) -> AppFunction:
+    def _with_defaults(self, function: AppFunction, project: str) -> AppFunction:
         timing = function.timing
         if timing is not None:
             try:
@@ -60,7 +63,8 @@ class AppService:
                 next_fire_ms(timing.cron, timing.timezone, self._proposer.wall_ms())
             except InvalidArgument as error:
                 raise InvalidArgument(f"{function.target[:300]}: {error}") from None
-        return replace(function, job=with_retry_policy(function.job, self._context.retry), timing=timing)
+        job = with_retry_policy(function.job, self._context.retry)
+        return replace(function, job=changed(job, lambda spec: in_project(spec, "", project)), timing=timing)
 
     async def _make_current(
         self, request: api.DeployApp | api.RollbackApp, version: AppVersion, caller: Caller
