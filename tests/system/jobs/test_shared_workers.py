@@ -168,3 +168,35 @@ def test_the_option_is_refused_where_it_cannot_apply(client):
         client.command(["true"], calls_per_worker=2)
     with pytest.raises(tiflow.TaskFailed, match="not an async def"):
         tiflow.task("math:sqrt", calls_per_worker=2).start(4).result(timeout=100)
+
+
+APP = """
+import asyncio, os, tiflow
+
+async def set_up():
+    await asyncio.sleep(0)
+
+@tiflow.task(calls_per_worker=10)
+async def wait(directory: str, name: str):
+    tiflow.current().report(1, 2, name)
+    await asyncio.to_thread(print, name)
+    while not os.path.exists(f"{directory}/go"):
+        await asyncio.sleep(0.05)
+    return os.getpid()
+"""
+
+
+def test_the_calls_of_an_app_share_a_process_and_report_their_own_progress(client, tmp_path):
+    (tmp_path / "waiting.py").write_text(APP)
+    settings = '[tool.tiflow]\napp = "waiting"\nmodules = ["waiting"]\nsetup = "waiting:set_up"\npackages = []\n'
+    (tmp_path / "pyproject.toml").write_text(settings)
+    client.apps.deploy(tmp_path)
+
+    jobs = {name: client.function("waiting/wait").start(str(tmp_path), name) for name in "abc"}
+    for name, job in jobs.items():
+        eventually(lambda name=name, job=job: f"message='{name}'" in repr(job.info()), within_s=100)
+    (tmp_path / "go").touch()
+
+    assert len(set(tiflow.gather(list(jobs.values()), timeout=100))) == 1
+    for name, job in jobs.items():
+        assert b"".join(chunk.data for chunk in job.logs()) == f"{name}\n".encode()

@@ -88,11 +88,10 @@ def test_random_histories_never_overbook_an_executor_and_end_all_calls(seed):
             break
         calls = Counter()
         for row in placements:
+            memory = cluster.state.placed_spec(row).resources.get("memory", 0)
             for index in range(row.start, row.stop):
                 if row.has(index):
-                    calls[
-                        row.worker or (row.id, index), cluster.state.placed_spec(row).resources.get("memory", 0)
-                    ] += 1
+                    calls[row.worker or (row.id, index), memory] += 1
         assert len(calls) <= 3
         assert sum(memory for _, memory in calls) <= 200
         assert max(calls.values(), default=0) <= 10
