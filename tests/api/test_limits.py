@@ -147,3 +147,32 @@ def test_a_limit_is_paused_and_resumed_while_it_is_used(cluster: Cluster):
     client.limits.set("gate", paused=False)
     assert job.wait(LONG_S).state == "succeeded"
     assert client.limits.set("gate", reset=True).rate == ""
+
+
+@pytest.mark.tier(2)
+def test_a_task_cannot_wait_for_a_call_that_needs_its_own_key(cluster: Cluster):
+    account = tiflow.Limit("account", concurrency=1, key="name")
+
+    @tiflow.task(limit=account)
+    def balance(name):
+        return name
+
+    @tiflow.task(limit=account)
+    def transfer(name, other):
+        return balance.submit(other).result()
+
+    @tiflow.workflow(limit=account)
+    def audit(name):
+        return name
+
+    @tiflow.workflow(limit=account)
+    def merge(name, other):
+        return audit.submit(other).result()
+
+    with cluster.client():
+        assert transfer.submit("ada", "bob").result(LONG_S) == "bob"
+        assert merge.start("ada", "bob").result(LONG_S) == "bob"
+        with pytest.raises(FailedPrecondition, match="key 'ada', which its caller holds"):
+            transfer.submit("ada", "ada").result(LONG_S)
+        with pytest.raises(tiflow.TaskFailed, match="key 'ada', which its caller holds"):
+            merge.start("ada", "ada").result(LONG_S)
