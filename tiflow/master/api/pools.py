@@ -39,6 +39,8 @@ class PoolService:
         for number, group in enumerate(request.groups, request.number):
             spec = replace(group, retry=group.retry.with_defaults(DEFAULT_RETRY))
             commands.append(await self._proposer.admit(AddGroup(uid, number, spec, drop)))
+            if spec.limits and request.waiter is not None:
+                self._context.leader.waits.check_calls(self._context.state, request.waiter, uid, spec)
             drop = ()
         leader = self._context.leader
         if len(commands) == 1:

@@ -23,9 +23,9 @@ from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.explain import explain_no_room
 from tiflow.sched.state.commands import BlockTasks
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Placement
+from tiflow.sched.state.model import Bucket, Placement
 from tiflow.sched.state.room import blocked_max, blocked_processes, more_blocked
-from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec
 from tiflow.views.records import Explanation
 
 #: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
@@ -127,6 +127,14 @@ class Waits:
                 "its executor (100 plus one per slot) is reached, and no slot is free; let fewer tasks wait at a time"
             )
 
+    def check_calls(self, state: State, task: Task, job_uid: int, group: GroupSpec) -> None:
+        """Raise FailedPrecondition if calls that a task submits need a limit that the task holds. The task cannot
+        end before its calls. Call `record_wait` first."""
+        wait = self._waits.get((task.job_uid, task.group, task.index, task.attempt, job_uid))
+        job = state.job_of(job_uid)
+        if wait is not None and job is not None and wait.placement in state.placements:
+            check_not_held(state, job.spec.project, group, _held_by(state, state.placements[wait.placement]))
+
     def inherit_priority(self, state: State, task: Task, spec: JobSpec) -> JobSpec:
         """Return the spec with at least the priority of the job whose task submits it. Otherwise more tasks of the
         submitting job would start first, and wait as well."""
@@ -180,11 +188,15 @@ class Waits:
         ]
 
 
+def _held_by(state: State, placement: Placement) -> list[Bucket]:
+    return [*placement.buckets, *held_by_workflow(state, state.jobs[placement.job_id])]
+
+
 def _check_limits(state: State, wait: _Wait) -> None:
     placement, job = state.placements.get(wait.placement), state.job_of(wait.job_uid)
     if placement is None or job is None or job.uid == placement.uid or not state.limit_index.queued:
         return
-    held = [*placement.buckets, *held_by_workflow(state, state.jobs[placement.job_id])]
+    held = _held_by(state, placement)
     if not held:
         return
     for name in state.queued_groups(job.uid):
