@@ -113,8 +113,8 @@ def test_accepted_orders_get_their_invoices_within_the_limits(
         accepted.append((answer, form["quantity"]))
 
     def wait_for_record(sent: int) -> None:
-        """Each invoice takes four lines of about 70 bytes."""
-        eventually(lambda: record.exists() and record.stat().st_size >= sent * 280, 120)
+        """Each invoice takes four lines."""
+        eventually(lambda: record.read_bytes().count(b"\n") >= sent * 4, 120, every_s=0.25)
 
     with WebApp("django-shop", cluster, tmp_path, env) as app, ThreadPoolExecutor(8) as customers:
         faults = Faults(cluster, app)
