@@ -185,3 +185,23 @@ def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
 
     assert log.read_text().count("app shop: version") == 2
     assert "line 2, in <module>" in log.read_text()
+
+
+def test_a_deploy_without_an_executor_says_so(tmp_path: Path):
+    with Cluster(masters=1, executors=0) as cluster:
+        done = cluster.cli("deploy", str(write_app(tmp_path, WORD.format("a"))))
+
+        assert "no executor is running" in done.stderr
+        assert cluster.client().apps.list() == []
+
+
+def test_a_file_of_packages_is_a_part_of_the_version_but_its_path_is_not(cluster: Cluster, tmp_path: Path):
+    client, deployments = cluster.client(), []
+    for checkout in ("one", "two"):
+        root = write_app(tmp_path / checkout, WORD.format("a"), app="packed", settings='packages = "requirements.txt"')
+        (root / "requirements.txt").write_text("# nothing\n")
+        deployments.append(client.apps.deploy(root))
+
+    assert "add setting packages" in changes(deployments[0])
+    assert deployments[1].version == deployments[1].previous
+    assert client.function("packed/word").start().result() == "a"
