@@ -58,7 +58,8 @@ def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     for name in ("job", "bad", "stuck", "long"):
         (tmp_path / f"{name}.toml").write_text('argv = ["true"]')
-    (tmp_path / "asking.py").write_text(commands.FILES["asking.py"])
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/pyproject.toml").write_text(commands.FILES["app/pyproject.toml"])
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
     code, out, err = run("--master-addrs", address, *text.format(token="a" * 12).split())

@@ -198,7 +198,9 @@ def test_a_deploy_without_an_executor_says_so(tmp_path: Path):
 def test_a_file_of_packages_is_a_part_of_the_version_but_its_path_is_not(cluster: Cluster, tmp_path: Path):
     client, deployments = cluster.client(), []
     for checkout in ("one", "two"):
-        root = write_app(tmp_path / checkout, WORD.format("a"), app="packed", settings='packages = "requirements.txt"')
+        root = write_app(
+            tmp_path / checkout, WORD.format("a"), app="packed", settings='packages = "requirements.txt"'
+        )
         (root / "requirements.txt").write_text("# nothing\n")
         deployments.append(client.apps.deploy(root))
 
