@@ -62,7 +62,7 @@ def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeyp
     (tmp_path / "app/pyproject.toml").write_text(commands.FILES["app/pyproject.toml"])
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
-    code, out, err = run("--master-addrs", address, *text.format(token="a" * 12).split())
+    code, out, err = run("--master-addrs", address, *text.format(token="a" * 12, version="b" * 12).split())
 
     assert code == (1 if text == "doctor" else 7), err
     assert address in out + err
