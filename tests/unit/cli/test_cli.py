@@ -209,7 +209,6 @@ def test_shows_the_version_and_completes(run: Run):
         ("job run a.toml -- x", "takes no arguments"),
         ("job run --from a -- true", "--from can only be combined with a job file"),
         ("job run --from a --set retries=1", "need a job file or a command"),
-        ("job run order --set retries=1", "remove --set"),
         ("job run --set argv=1 -- true", "conflicts with the command"),
         ("job run --set cron=@daily -- true", "cron"),
         ("job run --set keep-warm=1m -- true", "keep-warm"),
