@@ -14,6 +14,8 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from tiflow.base.systems import after_fork
+
 FILE_VARIABLE = "TIFLOW_PROGRESS_FILE"
 AMOUNT_MAX = 1e18
 MESSAGE_BYTES_MAX = 200
@@ -60,7 +62,7 @@ class Writer:
         self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
         self._free: list[int] = []
         self._lock = threading.RLock()  # a signal handler may report
-        os.register_at_fork(after_in_child=self._after_fork)
+        after_fork(self._after_fork)
 
     def _after_fork(self) -> None:
         self._fd = -1  # the child may close it, and reuse its number
