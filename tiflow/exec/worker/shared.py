@@ -60,6 +60,7 @@ class SharedWorker:
         self._is_closed = False
         self._kept_tasks: set[asyncio.Task[Any]] = set()  #: those that `setup` and imports have started
         self._beat: asyncio.TimerHandle | None = None
+        self._measure_ns = 0  #: when the usage is measured next
         self._beat_ns = 0  #: when the next beat is due
         self._blocked_ns = 0  #: the sum of the delays of all late beats
 
@@ -115,7 +116,8 @@ class SharedWorker:
             self._beat_ns = boot_ns()
             self._on_beat()
         worker.begin_shared(batch)
-        tasks_before = asyncio.all_tasks(self.loop)
+        factory = self.loop.get_task_factory()
+        self.loop.set_task_factory(self._new_kept_task)
         calls = []
         for index in range(batch.start, batch.stop):
             if worker.functions.is_reusable:
@@ -126,15 +128,25 @@ class SharedWorker:
             else:
                 worker.words[main.RECYCLE] = True
                 self.send(protocol.Refused(call_id(batch.number, index)))
-        self._kept_tasks |= asyncio.all_tasks(self.loop) - tasks_before
+        if self.loop.get_task_factory() == self._new_kept_task:  # unless a module has set its own
+            self.loop.set_task_factory(factory)
         for call, context in calls:
             call.task = self.loop.create_task(call.run(), context=context)
+
+    def _new_kept_task(self, loop: asyncio.AbstractEventLoop, function: Any, **options: Any) -> asyncio.Task[Any]:
+        task = asyncio.Task(function, loop=loop, **options)
+        self._kept_tasks.add(task)
+        task.add_done_callback(self._kept_tasks.discard)
+        return task
 
     def end(self, call: "_Call", end: End) -> None:
         del self.calls[call.id]
         if not self.calls:
             self._become_idle(call)
-        self.send(protocol.Ended(call.id, self.worker.with_usage(end), call.was_held_up()))  # type: ignore[arg-type]
+        if not self.calls or boot_ns() >= self._measure_ns:  # the usage of calls that end together is measured once
+            self._measure_ns = boot_ns() + BEAT_NS
+            end = self.worker.with_usage(end)
+        self.send(protocol.Ended(call.id, end, call.was_held_up()))  # type: ignore[arg-type]
 
     def _become_idle(self, last: "_Call") -> None:
         """Clean up before the process gives up its slot. Earlier, a task that a call has left might have been
