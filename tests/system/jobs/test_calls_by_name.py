@@ -1,0 +1,161 @@
+"""Calls by name, as a web process and the command line make them while their app is deployed again and again."""
+
+import dataclasses
+import importlib
+import os
+import sys
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
+
+pytestmark = pytest.mark.tier(2)
+
+TASKS = """
+import dataclasses, datetime, decimal, os
+import tiflow
+
+WORD = {word!r}
+
+@dataclasses.dataclass
+class {order}:
+    price: decimal.Decimal
+
+@tiflow.task
+def {echo}(value=None):
+    return value
+
+@tiflow.task(env={{"OPTION": WORD}})
+def where(*args):
+    return [WORD, os.environ["OPTION"], os.getpid()]
+
+@tiflow.task
+def refund(order: str, day: datetime.date, item: {order} | None = None):
+    return repr((order, day, item))
+
+@tiflow.task
+def nested():
+    return where.start().id
+
+@tiflow.workflow
+def child():
+    tiflow.signal("never").result(timeout=0) if WORD == "broken" else None
+    return where()[0]
+
+@tiflow.workflow
+def flow(day: datetime.date):
+    tiflow.signal("go").result()
+    return [day, where.submit().result()[0], child.submit().result()]
+"""
+
+
+@dataclasses.dataclass
+class Shop:
+    client: tiflow.Client
+    directory: Path
+    name: str
+
+    def deploy(self, word: str = "one", order: str = "Order", echo: str = "echo") -> None:
+        (self.directory / f"{self.name}.py").write_text(TASKS.format(word=word, order=order, echo=echo))
+        (self.directory / "pyproject.toml").write_text(f'[tool.tiflow]\napp = "{self.name}"\nmodules = ["{self.name}"]\n')
+        self.client.apps.deploy(self.directory)
+
+    @property
+    def tasks(self):
+        return importlib.import_module(self.name)
+
+
+@pytest.fixture
+def shop(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    with tiflow.connect(cluster.master_addrs) as client:
+        shop = Shop(client, tmp_path, f"shop{os.urandom(4).hex()}")
+        shop.deploy()
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.setenv("TIFLOW_APP", shop.name)
+        yield shop
+    sys.modules.pop(shop.name, None)
+
+
+def test_calls_share_a_warm_process_until_a_deploy_replaces_it(shop: Shop):
+    where = shop.tasks.where
+    job = where.start()
+    first = job.result()
+    assert (job.info().function, len(job.info().version)) == (f"{shop.name}/where", 12)
+    assert where.start(date.min, b"x" * 200_000).result() == first
+    assert [row[:2] for row in where.start_map(iter(range(3)), "abc".split("b") + [date.min]).result()] == [first[:2]] * 3
+    assert shop.client.job(shop.tasks.nested.start().result()).info().function == f"{shop.name}/where"
+
+    waiting = where.options(selectors=["never"]).start()
+    shop.deploy("two")
+    assert where.start().result()[:2] == ["two", "two"]
+    assert waiting.info(spec=True).spec.groups[0].env["OPTION"] == "two"
+    waiting.cancel()
+    eventually(lambda: not Path(f"/proc/{first[2]}").exists())
+
+
+def test_mistakes_are_refused_at_the_start(shop: Shop):
+    with pytest.raises(tiflow.NotFound, match="did you mean refund"):
+        shop.client.function(f"{shop.name}/refnud").start()
+    with pytest.raises(InvalidArgument, match="needs an argument for day"):
+        shop.tasks.refund.start("a")
+    with pytest.raises(InvalidArgument, match="sends no code"):
+        shop.tasks.echo.start(lambda: 1)
+    with pytest.raises(FailedPrecondition, match=r"write echo\.start"):
+        shop.tasks.echo.submit(1)
+
+
+def test_a_call_whose_function_or_class_is_gone_fails_and_can_be_retried(shop: Shop):
+    order = shop.tasks.Order(Decimal(1))
+    gate = tiflow.Limit(shop.name, concurrency=1)
+    shop.tasks.echo.options(limit=gate).start().result()
+    shop.client.limits.set(shop.name, paused=True)
+    jobs = [task.options(limit=gate).start(order) for task in (shop.tasks.echo, shop.tasks.where)]
+    shop.deploy(order="Purchase", echo="repeat")
+    shop.client.limits.set(shop.name, paused=False)
+    for job, name in zip(jobs, ("echo: the app", "Order"), strict=True):
+        with pytest.raises(tiflow.TaskFailed, match=name):
+            job.result()
+    shop.deploy("fixed")
+    for job in jobs:
+        job.retry()
+    assert (jobs[0].result(), jobs[1].result()[0]) == (order, "fixed")
+
+
+def test_a_workflow_and_its_children_keep_their_version_until_a_retry(shop: Shop):
+    def suspended():
+        job = shop.client.function(f"{shop.name}/flow").start_json(["2026-03-01"])
+        eventually(lambda: job.info().version)
+        return job
+
+    first = suspended()
+    shop.deploy("broken")
+    second = suspended()
+    shop.deploy("three")
+    for job in (first, second):
+        job.signal("go")
+    assert first.result() == [date(2026, 3, 1), "one", "one"]
+    assert second.wait().state == "failed"
+    second.retry()
+    assert second.result() == [date(2026, 3, 1), "broken", "three"]
+
+
+def test_the_command_line_converts_arguments_by_type_hints(shop: Shop, cluster: Cluster):
+    done = cluster.cli("job", "run", f"{shop.name}/refund", "4512e10", "day=2026-03-01", 'item={"price": 1.10}')
+    assert "('4512e10', datetime.date(2026, 3, 1), Order(price=Decimal('1.10')))" in done.stdout
+    large = "x" * 200_000
+    assert shop.client.function(f"{shop.name}/echo").start_json([large]).result() == large
+
+
+def test_a_start_that_timed_out_can_be_repeated_with_the_id_of_its_error(shop: Shop):
+    name = f"{shop.name}/echo"
+    with tiflow.connect("127.0.0.1:1", timeout=0.2) as nowhere, pytest.raises(Unavailable) as raised:
+        nowhere.function(name).start(1)
+    echo = shop.client.function(name).options(id=raised.value.job_id)
+    assert echo.start(1).uid == echo.start(1).uid
+    with pytest.raises(AlreadyExists):
+        echo.start(2)
