@@ -3,6 +3,7 @@
 import dataclasses
 import importlib
 import os
+import subprocess
 import sys
 from datetime import date
 from decimal import Decimal
@@ -44,7 +45,7 @@ def nested():
 
 @tiflow.workflow
 def child():
-    tiflow.signal("never").result(timeout=0) if WORD == "broken" else None
+    assert WORD != "broken"
     return where()[0]
 
 @tiflow.workflow
@@ -62,7 +63,9 @@ class Shop:
 
     def deploy(self, word: str = "one", order: str = "Order", echo: str = "echo") -> None:
         (self.directory / f"{self.name}.py").write_text(TASKS.format(word=word, order=order, echo=echo))
-        (self.directory / "pyproject.toml").write_text(f'[tool.tiflow]\napp = "{self.name}"\nmodules = ["{self.name}"]\n')
+        (self.directory / "pyproject.toml").write_text(
+            f'[tool.tiflow]\napp = "{self.name}"\nmodules = ["{self.name}"]\n'
+        )
         self.client.apps.deploy(self.directory)
 
     @property
@@ -87,7 +90,7 @@ def test_calls_share_a_warm_process_until_a_deploy_replaces_it(shop: Shop):
     first = job.result()
     assert (job.info().function, len(job.info().version)) == (f"{shop.name}/where", 12)
     assert where.start(date.min, b"x" * 200_000).result() == first
-    assert [row[:2] for row in where.start_map(iter(range(3)), "abc".split("b") + [date.min]).result()] == [first[:2]] * 3
+    assert [row[:2] for row in where.start_map(iter(range(3)), ["a", "b", date.min]).result()] == [first[:2]] * 3
     assert shop.client.job(shop.tasks.nested.start().result()).info().function == f"{shop.name}/where"
 
     waiting = where.options(selectors=["never"]).start()
@@ -159,3 +162,17 @@ def test_a_start_that_timed_out_can_be_repeated_with_the_id_of_its_error(shop: S
     assert echo.start(1).uid == echo.start(1).uid
     with pytest.raises(AlreadyExists):
         echo.start(2)
+
+
+def test_a_forked_process_starts_a_call_that_outlives_it(shop: Shop, cluster: Cluster):
+    script = f"""
+import os, {shop.name} as tasks
+tasks.echo.start(0)
+if not os.fork():
+    tasks.echo.options(id="{shop.name}", delay="1s").start(7)
+    os.kill(os.getpid(), 9)
+os.wait()
+"""
+    environment = os.environ | cluster.client_environment()
+    subprocess.run([sys.executable, "-c", script], cwd=shop.directory, env=environment, check=True, timeout=60)
+    assert shop.client.job(shop.name).result() == 7
