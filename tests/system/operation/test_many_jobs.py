@@ -16,6 +16,7 @@ from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.many_jobs import COPIES, ROWS
 from tests.system.security import probe
 from tiflow.rpc import api
+from tiflow.spec.apps import AppFunction, AppVersion
 from tiflow.spec.blobs import Part
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Python, Selector
@@ -80,6 +81,7 @@ def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float)
             use_long_running_job,
             use_schedule,
             use_durable,
+            use_app,
             use_blobs,
             manage,
         ):
@@ -141,12 +143,29 @@ def change_jobs(ask: Ask) -> None:
 def use_durable(ask: Ask) -> None:
     items = items_encode([{}])
     master = replace(NOWHERE, name="master", work=Python("a:b", durable=True), items=items)
-    ask(api.CreateSchedule("deployed", JobSpec("", (master,), open=True), "", "UTC", "skip", "skip", token()[0]))
-    ask(api.StartJob("deployed", "durable", items, *token()))
+    ask(api.SubmitJob(JobSpec("durable", (master,), open=True), *token()))
     ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
     assert ask(api.ListSteps("durable")).signals == {"go": 1}
-    for request in (api.CancelJob("durable"), api.DeleteJob("durable"), api.DeleteSchedule("deployed")):
+    for request in (api.CancelJob("durable"), api.DeleteJob("durable")):
         ask(request)
+
+
+def use_app(ask: Ask) -> None:
+    job = JobSpec("", (replace(NOWHERE, work=Python("a:f", deployed="shop/f")),), is_call=True)
+    version = AppVersion("a" * 12, GroupSpec("code", Python("")), {"f": AppFunction("a:f", job)})
+    ask(api.DeployApp("shop", version, token()[0]))
+    ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
+    ask(api.GetArguments("call"))
+    ask(api.DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(api.GetApp("shop")).revision))
+    ask(api.RollbackApp("shop", version.id, token()[0], ask(api.GetApp("shop")).revision))
+    for request in (
+        api.CancelJob("call"),
+        api.DeleteJob("call"),
+        api.SetLimit("mail", concurrency=1),
+        api.ListLimits(),
+    ):
+        ask(request)
+    ask(api.DeleteApp("shop", ask(api.ListApps())[0].revision))
 
 
 def use_pool(ask: Ask) -> None:
