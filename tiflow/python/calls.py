@@ -16,10 +16,11 @@ import cloudpickle
 from msgspec import msgpack
 
 from tiflow.python import json_copy, pickler, singletons, versions
+from tiflow.python.constant_functions import Snapshot, snapshot_of
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
 from tiflow.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.raised import Raised
-from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
 from tiflow.spec.model import INLINE_BYTES_MAX
@@ -27,11 +28,14 @@ from tiflow.spec.model import INLINE_BYTES_MAX
 CLOUDPICKLE: str = cloudpickle.__version__
 SMALL_BYTES_MAX = 4 << 10  #: see `encode`
 PARTS_MAX = 64  #: arguments that are stored separately
+CONSTANT_FUNCTIONS_MAX = 128  #: whose pickles are kept
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
 _FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
 _decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str]).decode  # a `Pickled`, without copies
+#: by the id of a function, which its snapshot keeps alive, and by `hides_directory`
+_constant_pickles: dict[tuple[int, bool], tuple[Snapshot, tuple[bytes, pickler.Pickler]]] = {}
 
 
 def dumps(value: object) -> bytes:
@@ -71,7 +75,7 @@ class PickledFunction:
 
     def _dump_function(self) -> tuple[Any, pickler.Pickler]:
         try:
-            return pickler.dump_for_call(self._function, None, INLINE_BYTES_MAX)
+            return _dump_small_function(self._function)
         except NeedsPackage:
             pass  # outside of the handler, so that errors do not show this one
         return self._packer.pack(self._function, None, (), "the function")
@@ -109,6 +113,23 @@ class PickledFunction:
 
     def _is_outdated(self) -> bool:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)
+
+
+def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.Pickler]:
+    """Pickle a function, unless it is unchanged since the last time. Raises as `pickler.dump_for_call`."""
+    if cloudpickle.list_registry_pickle_by_value():  # snapshots assume that modules travel by name
+        return pickler.dump_for_call(function, None, INLINE_BYTES_MAX)
+    key = id(function), hides_directory.get()
+    known = _constant_pickles.get(key)
+    if known is not None and known[0].is_current():
+        return known[1]
+    snapshot = snapshot_of(function)
+    pickled, first = pickler.dump_for_call(function, None, INLINE_BYTES_MAX)
+    if snapshot is not None and not first.has_lookups() and snapshot.is_current():  # another thread may change it
+        if len(_constant_pickles) >= CONSTANT_FUNCTIONS_MAX:
+            _constant_pickles.clear()
+        _constant_pickles[key] = snapshot, (pickled, first)
+    return pickled, first
 
 
 def dump_item(item: object, packer: Packer, name: str, parts: Sequence[object] = ()) -> Any:

@@ -125,6 +125,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if self._names & _ARGV:
             self.dump(_Argv())
 
+    def has_lookups(self) -> bool:
+        """Whether the code that `dump_for_call` has pickled can find objects without naming them."""
+        return bool(self._quoted or self._has_definitions or self._names & {_SUBCLASSES, *_ARGV})
+
     def _loads_pickles(self) -> bool:
         """Whether the pickled code names a function such as `pickle.load`, also through an alias of its module."""
         modules = {value.__name__ for value in self.used.values() if type(value) is ModuleType}

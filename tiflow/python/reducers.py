@@ -39,7 +39,7 @@ REFUSED: Mapping[str, str] = {
     "shuffle='tasks' to groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})",
 }
 
-_hides_directory = ContextVar("hides_directory", default=False)
+hides_directory = ContextVar("hides_directory", default=False)
 #: in a call that shares its process: its own copies of the cached functions of the script, by name
 own_functions: ContextVar[dict[str, Callable[..., Any]] | None] = ContextVar("own_functions", default=None)
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
@@ -138,16 +138,16 @@ def _code(obj: CodeType) -> Reduced:
 @contextmanager
 def without_script_directory() -> Iterator[None]:
     """Within the block, pickles do not depend on the directory in which the script is."""
-    token = _hides_directory.set(True)
+    token = hides_directory.set(True)
     try:
         yield
     finally:
-        _hides_directory.reset(token)
+        hides_directory.reset(token)
 
 
 def file_name(path: str) -> str:
     """Return the name that a file has in pickles. Tracebacks look for a relative name in the import path."""
-    if not _hides_directory.get():
+    if not hides_directory.get():
         return path
     main = vars(sys.modules["__main__"])
     if path not in (main.get("__file__"), *sys.argv[:1]):

@@ -27,6 +27,7 @@ from weakref import WeakSet
 from msgspec import Struct, msgpack
 
 from tiflow.python import classes, reducers
+from tiflow.python.constant_functions import Snapshot, snapshot_of
 from tiflow.python.runner import Function
 
 #: the first byte of a pickle that refers to objects of the one before it; no pickle begins with it
@@ -223,6 +224,8 @@ def begin() -> None:
 
 def _earlier_call_goes_on() -> bool:
     """Whether a call has left a thread that is meant to finish its work, for which it needs its globals."""
+    if threading.active_count() == 1:
+        return False
     return any(not (thread.daemon or thread in _initial_threads) for thread in threading.enumerate())
 
 
@@ -235,6 +238,15 @@ class Loader:
     _file: io.BytesIO
     _unpickler: pickle.Unpickler
     _buffers: list[Any]
+    _has_lookups = False  #: see `Pickler.has_lookups`
+
+    def snapshot(self, function: object) -> Snapshot | None:
+        """Return a snapshot of the function that was just loaded, if `restore` can replace another load."""
+        if self._has_lookups or _kept_attributes or type(sys.modules["__main__"]) is not Main:
+            return None
+        if _earlier_call_goes_on():  # `__main__` still has the globals of that call
+            return None
+        return snapshot_of(function)
 
     def load(self, pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
         """`buffers` and `skipped`: see `packing.Package`."""
@@ -252,12 +264,19 @@ class Loader:
                 self._unpickler.load()
             value = self._unpickler.load()
             while self._file.tell() < len(pickled):  # what the call finds without naming it
+                self._has_lookups = True
                 self._unpickler.load()
             return value
         finally:
             _loading_call.reset(was_loading)
             if _kept_globals or _kept_attributes:
                 _restore_kept()
+
+
+def restore(snapshot: Snapshot) -> bool:
+    """Give a function that was loaded before its globals again. Return False if it must be loaded again."""
+    _globals().update(snapshot.globals)
+    return snapshot.is_current()
 
 
 def _restore_kept() -> None:

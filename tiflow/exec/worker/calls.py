@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 from msgspec import msgpack
 
 from tiflow.python import calls, hints, initializer, packing, pickler, script
+from tiflow.python.constant_functions import Snapshot
 from tiflow.python.encoding import CALL, POSITION_BYTES
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
@@ -26,7 +27,8 @@ class Calls:
 
     def __init__(self, blob_dir: Callable[[], str]) -> None:
         self._fetch: packing.Fetch = lambda blob: packing.read_file(blob_dir(), blob)
-        self._loaded: OrderedDict[bytes, Function] = OrderedDict()  #: least recently used first
+        #: least recently used first. A function that is imported by its name needs no snapshot
+        self._loaded: OrderedDict[bytes, tuple[Function, Snapshot | None]] = OrderedDict()
         self._checked_versions: tuple[str, str] | None = None
         self._prepared: Python | None = None
         self._initialized = False
@@ -106,15 +108,20 @@ class Calls:
         self._initialized = True
 
     def _function(self, pickled: bytes, loader: script.Loader) -> Function:
-        function = self._loaded.get(pickled)
-        if function is not None:
-            self._loaded.move_to_end(pickled)
+        function, snapshot = self._loaded.pop(pickled, (None, None))
+        if function is not None and (snapshot is None or script.restore(snapshot)):
+            self._loaded[pickled] = function, snapshot
             return function
         loaded: Function = self._load("the function", pickled, loader)
-        if calls.goes_by_name(loaded):  # others have state that calls must not share
-            self._loaded[pickled] = loaded
-            if len(self._loaded) > FUNCTIONS_MAX:
-                self._loaded.popitem(last=False)
+        if not calls.goes_by_name(loaded):
+            if pickled[:1] == packing.PACKED:  # it is too large to keep
+                return loaded
+            snapshot = loader.snapshot(loaded)
+            if snapshot is None:  # it has state that calls must not share
+                return loaded
+        self._loaded[pickled] = loaded, snapshot
+        if len(self._loaded) > FUNCTIONS_MAX:
+            self._loaded.popitem(last=False)
         return loaded
 
 
