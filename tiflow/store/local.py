@@ -128,8 +128,12 @@ class Store:
                     await self.remove([key], self._checked.__contains__)  # it may have been replaced meanwhile
         return [key for key in keys if key not in self.blobs]
 
+    def is_unchanged(self, key: Key) -> bool:
+        """Whether a blob is here, and its file has not changed since its last check. Blocks for one `stat`."""
+        return key in self._checked and self._files.stamp(key) == self._checked.get(key)
+
     def _check(self, key: Key) -> bool:
-        if self._files.stamp(key) == self._checked.get(key):
+        if self.is_unchanged(key):
             return True
         with self._hashing[int(key.blob.sha256[0], 16)]:  # many tasks may need the same file
             if (stamp := self._files.stamp(key)) != self._checked.get(key):

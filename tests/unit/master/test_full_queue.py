@@ -225,7 +225,7 @@ async def test_clients_are_refused_when_the_queue_has_too_many_bytes(monkeypatch
     stage.raft.open.clear()
     monkeypatch.setattr(module, "_COMMANDS_BYTES_MAX", 60)  # room for two commands
     clients = propose_for_clients(stage, range(10))
-    await stage.until(lambda: stage.raft.waiting == 4)
+    await stage.until(lambda: stage.raft.waiting == module.ENTRIES_IN_FLIGHT_MAX)
     monkeypatch.setattr(module, "QUEUE_BYTES_MAX", stage.proposer._queue_bytes)
 
     with pytest.raises(Unavailable, match=r"are queued for the log; try again"):

@@ -6,8 +6,10 @@ from tiflow.master.leader.dispatch import assignment
 from tiflow.master.leader.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TaskTimes
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.planner import first_places
 from tiflow.sched.state import commands
 from tiflow.sched.state.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvent, TaskEvents
+from tiflow.sched.state.model import Group
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 
@@ -70,3 +72,16 @@ def test_a_job_of_one_task_has_a_backlog_while_its_function_is_short_in_other_jo
         assert assignment(stage.state, placement).tentative
         stage.apply(stage.events(TaskEvent(placement.id, 0, 1, "released")))
     assert stage.backlog(waiting) == 0
+
+
+def test_new_short_calls_fill_a_backlog_at_once_but_never_wait_behind_a_long_task(stage):
+    job = stage.state.job_of(stage.apply(SubmitJob(JobSpec("calls", (), open=True), "calls", 1)).uid)
+    group = Group(job.uid, "new", 0, 10, spec=GroupSpec("new", Python("m:f"), 10))
+
+    def placed(own_depth):
+        places = first_places(stage.state, job, [group], {"u1": 100}, own_depth=own_depth)
+        return [(place.start, place.stop) for place in places]
+
+    assert [placed(0), placed(4), placed(64)] == [[(0, 1)], [(0, 5)], [(0, 10)]]
+    stage.place(stage.submit())
+    assert placed(64) == []

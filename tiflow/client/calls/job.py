@@ -37,6 +37,7 @@ from tiflow.spec.model import POOL_BYTES_MAX, POOL_GROUPS_MAX, SPEC_BYTES_MAX, G
 from tiflow.views.records import JobUpdate, PoolInfo
 
 COLLECT_S = 0.005  #: maximum time for collecting calls into a request
+BUSY_COLLECT_S, BUSY_CALLS = 0.05, 32  #: the same while the cluster has this many calls to work on
 COLLECT_STEP_S = 0.0005  #: time without a new call after which the request is sent early
 REQUEST_BYTES = 2 << 20  #: size at which a request is sent
 REQUEST_CALLS_MAX = 100_000
@@ -306,11 +307,16 @@ class CallsJob:
                 )
 
     def _send_pending(self) -> None:
-        """Wait while more calls are submitted, for up to COLLECT_S. The only call of a job does not wait."""
-        until_s, seen = time.monotonic() + COLLECT_S, 0 if self._groups else 1
+        """Wait while more calls are submitted, because each request costs as much as hundreds of short calls."""
+        with self._lock:
+            unfinished = sum(len(group.futures) for group in self._groups.values())
+        until_s, step_s = time.monotonic() + COLLECT_S, COLLECT_STEP_S
+        if unfinished >= BUSY_CALLS:
+            until_s, step_s = time.monotonic() + BUSY_COLLECT_S, COLLECT_S
+        seen = 0 if unfinished else 1  # the only call of a job does not wait
         while seen < len(self.pending) and time.monotonic() < until_s:
             seen = len(self.pending)
-            time.sleep(COLLECT_STEP_S)
+            time.sleep(step_s)
         with self._lock:
             drafts = self._take_pending()
         for draft in drafts:

@@ -23,7 +23,6 @@ from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.tasks import first
-from tiflow.exec.agent.core import LARGE_BACKLOG
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
@@ -48,7 +47,7 @@ HELD_BEATS = 20  #: number of heartbeats between two messages with all placement
 KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
 KEPT_MAX = 50_000  #: jobs in such a message, as in `master.sessions.message_limits`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
-BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch costs a commit
+BUSY_FLUSH_S = 0.02  #: the same while each slot has a next task
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
 PROGRESS_S = 0.25  #: interval at which the progress of running tasks is read
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
@@ -421,9 +420,7 @@ class Session:
             if steps.has_unsent:
                 wait_s = min(wait_s, asked_at + steps.gather_s - now())
             if outbox.sendable and not self._agent.lapsed:
-                flush_at = self._flushed_at + FLUSH_S if outbox.in_flight else 0.0
-                if self._agent.waiting_tasks >= LARGE_BACKLOG * self._agent.slots:
-                    flush_at = self._flushed_at + BUSY_FLUSH_S
+                flush_at = self._flush_at()
                 if now() >= flush_at:
                     self._flushed_at = now()
                     await stream.write(pb.ExecutorMessage(events=convert.events(outbox.take())))
@@ -437,6 +434,15 @@ class Session:
             if self._agent.lapsed:
                 raise _Disconnect("the lease is lost")
             await self._wake.wait(max(0.0, wait_s))
+
+    def _flush_at(self) -> float:
+        """Return when to send the pending reports. Each batch costs a commit, so a busy executor collects them."""
+        agent = self._agent
+        if agent.waiting_tasks >= agent.slots:
+            return self._flushed_at + BUSY_FLUSH_S
+        if agent.outbox.in_flight:
+            return self._flushed_at + FLUSH_S
+        return 0.0
 
     async def _send_heartbeat(self, stream: _Stream) -> None:
         self._seq += 1

@@ -30,6 +30,7 @@ from tiflow.store.local import Store
 #: time without progress after which tasks fail: the holders of their data may be restarting
 WAIT_S_MAX = 60.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 1.0
+INLINE_CHECKS_MAX = 8  #: files that are checked in the event loop, because a thread costs more than a short call
 ITEMS_BYTES_MAX = 64 << 20  #: of the commands of one assignment
 
 
@@ -103,6 +104,8 @@ class Blobs:
         """Get blobs of one project into the store. Each is fetched once, however many callers want it. Raises
         TiflowError."""
         await self.holder.open()
+        if len(keys) <= INLINE_CHECKS_MAX and all(map(self.store.is_unchanged, keys)):
+            return
         while missing := await self.store.missing(keys):
             own = [key for key in missing if key not in self._fetching][:BLOBS_PER_REQUEST]
             if not own:

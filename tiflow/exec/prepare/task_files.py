@@ -82,10 +82,10 @@ class TaskFiles:
             found += [await self._outputs_of(source, assignment) for source in files.outputs_of]
         finally:
             self._preparing -= 1
-        await self._check_room_for_copy(assignment)
+        self._check_room_for_copy(assignment)
         return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
 
-    async def _check_room_for_copy(self, assignment: Assignment) -> None:
+    def _check_room_for_copy(self, assignment: Assignment) -> None:
         """Refuse tasks if not even one copy of what all of them get would fit. `unpacking` knows the exact size, and
         checks it again, but by then the attempt has begun."""
         group = assignment.job_uid, assignment.group
@@ -97,7 +97,7 @@ class TaskFiles:
         )
         if not needed or assignment.start_in_copy is None:
             return
-        free = await self._free_bytes()
+        free = self._free_bytes()
         if free < needed:
             raise NoSpace(unpacking.lack_of_room(needed, free))
 
@@ -202,23 +202,23 @@ class TaskFiles:
 
         async def fetch_some() -> None:
             for number, output in waiting:
-                await self._check_room()
+                self._check_room()
                 await group.download(output, f"{download.directory}/{number}")
                 download.missing_bytes -= output.size_bytes
 
         async with Scope("download") as scope:
             await asyncio.gather(*(scope.spawn(fetch_some(), expected=(Exception,)) for _ in range(PARALLEL_FILES)))
 
-    async def _check_room(self) -> None:
-        free = await self._free_bytes()
+    def _check_room(self) -> None:
+        free = self._free_bytes()
         needed = sum(one.missing_bytes for one in self._downloads.values())
         if free < needed:
             raise NoSpace(
                 f"this executor needs {terminal.size(needed)} of disk space, and has {terminal.size(max(free, 0))}"
             )
 
-    async def _free_bytes(self) -> int:
-        disk = await asyncio.to_thread(os.statvfs, os.path.dirname(self._root))
+    def _free_bytes(self) -> int:
+        disk = os.statvfs(os.path.dirname(self._root))
         return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes
 
 

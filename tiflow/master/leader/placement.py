@@ -34,6 +34,7 @@ from tiflow.sched.plan.locality import Holders
 from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.state.commands import PlaceTasks, RebindJobs, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
+from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import room_max
 from tiflow.spec.calls import version_of
 from tiflow.spec.keys import first_fence
@@ -41,6 +42,7 @@ from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.records import Explanation
 
 TASKS_PER_PLAN_MAX = 10_000
+FIRST_CALLS_MAX = 256  #: in a new group that may fill backlogs without a plan
 PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a message of its own
 #: in a large cluster, a plan over all executors is followed by a pause of this many times its duration
 PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
@@ -240,12 +242,25 @@ class Placer:
 
         def first() -> PlaceTasks:
             new = list(groups)
-            places = first_places(self._machine.state, job, new, self._first_targets(job, new), self.holders)
+            state, targets = self._machine.state, self._first_targets(job, new)
+            places = first_places(state, job, new, targets, self.holders, self._backlog, self._first_depth(job, new))
             return (
                 PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token, version=version_of(job.spec))
             )
 
         self._place_with(first)
+
+    def _first_depth(self, job: Job, groups: list[Group]) -> int:
+        """Return the backlog for a few short calls. If they only got the free slots, the rest would need another
+        commit, and their results would reach the client in several parts."""
+        state = self._machine.state
+        if len(groups) != 1 or groups[0].count > FIRST_CALLS_MAX or self._is_large:
+            return 0
+        if state.has_waiting():  # a plan may have to keep slots free for tasks with limits
+            return 0
+        if groups[0].count > free_slots(state, job.spec.project) or self.refusals.avoided(monotonic()):
+            return 0
+        return self.times.measured_backlog(state, job.uid, group_spec(job, groups[0]))
 
     def _first_targets(self, job: Job, groups: list[Group]) -> dict[str, int]:
         if job.spec.project in self._full_executors():

@@ -72,6 +72,10 @@ class TaskTimes:
             # an executor returns only a first attempt if the estimate was wrong; see `Assignment.tentative`
             is_first = found.attempts <= found.running and not any(row.started for row in state.placements_of(uid))
             return SMALL_BACKLOG if runs >= STREAK_MIN and state.now_ms - at_ms <= STREAK_MS and is_first else 0
+        return self.measured_backlog(state, uid, spec)
+
+    def measured_backlog(self, state: State, uid: int, spec: GroupSpec) -> int:
+        """Return the backlog that the run times within a job allow. The group need not be in the state yet."""
         mean_us = self._mean_us.get(_key(uid, spec))
         if mean_us is None:
             return 0

@@ -116,23 +116,32 @@ def plan(
 
 
 def first_places(
-    state: State, job: Job, groups: Iterable[Group], targets: Mapping[str, int], holders: Holders = no_holders
+    state: State,
+    job: Job,
+    groups: Iterable[Group],
+    targets: Mapping[str, int],
+    holders: Holders = no_holders,
+    depth: Depth = lambda uid, group: 0,
+    own_depth: int = 0,
 ) -> tuple[Place, ...]:
-    """Return places in free slots for the first tasks of new groups, so that one log entry can add and place them.
+    """Return places for the first tasks of new groups, so that one log entry can add and place them.
     Empty if other tasks wait, because a plan must decide then.
 
     Args:
         state: The state before the groups are added.
         job: The job of the groups, which may be new, too.
-        targets: See `plan`, also for `holders`.
+        targets: See `plan`, also for `holders` and `depth`.
+        own_depth: Maximum backlog per slot for the new groups. With 0, their tasks only get free slots.
     """
     if state.waiting:
         return ()
     places: list[Place] = []
     free = rooms(state, targets, NOTHING_ENDS)
+    if own_depth:
+        hold_slots(state, free, allowed_depth(state, depth))
     candidates = Candidates(free, STEPS_MAX)
     for group in groups:
-        demand = Demand(state, job, group, 0, {}, long_running=True)
+        demand = Demand(state, job, group, own_depth, {}, long_running=not own_depth)
         if group.held or not group.count or group_spec(job, group).limits or not candidates.fits(demand):
             continue
         if group_spec(job, group).calls_per_worker > 1:
@@ -140,7 +149,7 @@ def first_places(
         runs = _Runs(iter([(0, group.count, 1)]))
         count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
-            count = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
+            count = min(count, sum(room.free_for(own_depth) for room in free))  # the others get no preference
             found = preferences(holders, job.spec.project, attachments, [range(count)])
         shares = allocate_near(candidates, demand, count, found) if found else candidates.allocate(demand, count)
         for executor, share in shares:

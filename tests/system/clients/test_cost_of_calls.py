@@ -1,0 +1,81 @@
+"""Counts what one call costs, so that a change which adds a message, a commit, a pickle or a thread fails here.
+
+Heartbeats and slow moments add to single calls, so each count is that of the cheapest call.
+"""
+
+import sys
+import threading
+from collections import Counter
+from types import ModuleType
+
+import pytest
+
+import tiflow
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster
+from tiflow.python import pickler
+from tiflow.rpc import channel
+
+CALLS = 40
+CODE = "@tiflow.task\ndef same(x): return x\n"
+COUNTING = """
+from tiflow.master.leader.task_reports import TaskReports
+from tiflow.master.sessions.session import Session
+from tiflow.sched.apply import machine
+
+record = open("counts", "ab", buffering=0)
+
+def count(owner, name, word):
+    original = getattr(owner, name)
+    def counted(*args):
+        record.write(word + b" ")
+        return original(*args)
+    setattr(owner, name, counted)
+
+count(machine, "decode_entry", b"entries")
+count(machine, "_apply_command", b"commands")
+count(Session, "queue", b"to_executor")
+count(TaskReports, "commit", b"from_executor")
+"""
+OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
+OF_SUBMIT |= {"to_executor": 2, "from_executor": 1}
+BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "to_executor": 3}}
+
+
+@pytest.mark.parametrize("way", BUDGETS)
+def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
+    counts = Counter()
+
+    def count(owner, name, word):
+        original = getattr(owner, name)
+
+        def counted(*args, **kwargs):
+            counts[word] += 1
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count(channel.Call, "_send", "requests")
+    count(pickler.Pickler, "__init__", "pickles")
+    count(threading.Thread, "start", "threads")
+    script = ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    exec(f"import tiflow\n{CODE}", vars(script))
+    costs = []
+    with (
+        Cluster(1, 1, patches={"m1": COUNTING}) as cluster,
+        tiflow.connect(cluster.master_addrs) as client,
+        open(cluster.directory / "counts") as of_leader,
+    ):
+        call = script.same.submit
+        if way == "start":
+            client.apps.deploy(write_app(tmp_path, CODE))
+            call = client.function("shop/same").start
+        for number in range(CALLS):
+            assert call(number).result() == number
+            costs.append(counts + Counter(of_leader.read().split()))
+            counts.clear()
+
+    cheapest = {word: min(cost[word] for cost in costs) for word in BUDGETS[way]}
+    assert cheapest["entries"], "nothing was counted"
+    assert all(cheapest[word] <= most for word, most in BUDGETS[way].items()), cheapest
