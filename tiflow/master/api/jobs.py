@@ -28,7 +28,7 @@ from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_in
 from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.rpc import api
-from tiflow.sched.apply.calls import bound
+from tiflow.sched.apply.calls import bound, without_parent
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, runs_again
 from tiflow.sched.apply.step_retry import repeated_steps
@@ -107,8 +107,8 @@ class JobService:
             raise FailedPrecondition(
                 f"job {job.id} has the calls that a program has submitted; run that program again"
             )
-        self._context.leader.blobs.check_stored(replace(job, spec=bound(self._context.state, job.spec)))
-        spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
+        spec = replace(without_parent(job), id=request.new_id, client_ttl_ms=0)
+        self._context.leader.blobs.check_stored(replace(job, spec=bound(self._context.state, spec)))
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:

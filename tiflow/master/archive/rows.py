@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from tiflow.master.views.jobs import pack_info
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import EventRow, JobRow
+from tiflow.sched.apply.calls import without_parent
 from tiflow.sched.query.blobs import job_blobs
 from tiflow.sched.query.tasks import job_type
 from tiflow.sched.state.draft import ArchiveChange
@@ -84,7 +85,7 @@ def job_row(job: Job, groups: tuple[Group, ...]) -> JobRow:
 
 
 def with_spec(row: JobRow, job: Job) -> JobRow:
-    return replace(row, spec=msgpack.encode(job.spec))
+    return replace(row, spec=msgpack.encode(without_parent(job)))
 
 
 def event_rows(record: JobEvents | None) -> tuple[EventRow, ...]:

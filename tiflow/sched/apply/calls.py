@@ -67,6 +67,19 @@ def named_child(state: Tables, child: JobSpec, parent: JobSpec) -> JobSpec:
     return child
 
 
+def without_parent(job: Job) -> JobSpec:
+    """Return the spec with which a job can run alone: as a clone, or after a rebuild from the metadata database.
+
+    A child loses its name in the app, so that it keeps its code. It cannot follow the current version by itself,
+    because its variables and secrets come from its parent, and `JobSpec.call` does not describe its arguments.
+    """
+    work = deployed_work(job.spec)
+    if job.parent is None or work is None:
+        return job.spec
+    group = replace(job.spec.groups[0], work=replace(work, deployed=""))
+    return replace(job.spec, groups=(group,))
+
+
 def for_retry(draft: Draft, job: Job) -> Job:
     """Return a workflow with the version in which a retry continues it. The parent of a child is already drafted."""
     state = draft.state

@@ -92,8 +92,9 @@ def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_
         continue_with_children(draft, child, token)
     child = replace(draft.jobs.get(child.id, child), parent=(parent.uid, step.number))
     if not child.started_at_ms:
-        master = replace(child.spec.groups[0], items=spec.groups[0].items, attachments=spec.groups[0].attachments)
-        child = replace(child, spec=replace(child.spec, groups=(master,)), spec_bytes=spec_bytes)
+        child = replace(child, spec=replace(child.spec, groups=spec.groups, call=spec.call), spec_bytes=spec_bytes)
+        for group in draft.groups_of(child):
+            draft.groups[child.uid, group.name] = group  # `commit` then updates the indexes that depend on its spec
     draft.jobs[child.id] = child
     _add(draft, parent.uid, step, 1, child_uid=child.uid, child_id=child.id)
     if child.ended_at_ms:
