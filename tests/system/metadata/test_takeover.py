@@ -18,7 +18,8 @@ from tiflow.master.archive.takeover import Takeover, why_it_cannot_continue
 from tiflow.meta.tables import JOBS, open_engine
 from tiflow.meta.takeover import adopt, find
 from tiflow.meta.writer import ForeignWriter
-from tiflow.sched.state.commands import AnyCommand, MarkState, SubmitJob
+from tiflow.sched.state.commands import AnyCommand, MarkState, SetBounds, SubmitJob
+from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import Attachment, Blob, JobSpec, Python
 
 
@@ -91,6 +92,17 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
     engine.dispose()
 
 
+async def test_checkpoints_beyond_the_default_quota_do_not_stop_a_takeover(url: str, tmp_path: Path):
+    lost, new = Master(tmp_path / "lost", "lost"), Master(tmp_path / "new", "new")
+    async with lost.leading(url) as archive:
+        await archive.checkpoints.put(ResolvedOwner(lost.cluster.submit("large").uid, "", 1), "key", LARGE)
+        await mirrored(archive)
+    new.cluster.apply(SetBounds(replace(new.state.bounds, project_data_bytes=1_000)))
+
+    assert await take_over(new, url)
+    assert new.state.usage_of("default").file_bytes == len(LARGE)
+
+
 @pytest.mark.parametrize(
     ("of_job", "of_group", "reason"),
     [
@@ -99,6 +111,9 @@ async def test_a_takeover_restores_checkpoints_and_names_the_jobs_that_cannot_co
         ({}, {"work": Python("module:function", durable=True)}, "its steps are lost"),
         ({}, {"attachments": (Attachment(Blob("0" * 64, 10), "pack"),)}, "its uploaded code or data is lost"),
         ({}, {"secrets": {"DB": "default/db"}}, "store default/db again"),
+        ({}, {"work": Python("module:function", deployed="shop/send")}, "deploy shop again"),
+        ({}, {"limits": (LimitUse(LimitSpec("db")),)}, "define db again"),
+        ({}, {"limits": (LimitUse(LimitSpec("db", concurrency=1)),)}, ""),
     ],
 )
 def test_a_job_needs_more_than_its_spec(of_job: dict[str, object], of_group: dict[str, object], reason: str):

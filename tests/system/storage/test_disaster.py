@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.apps import write_app
 from tests.support.calls import start_map
 from tests.support.checkpoints import checkpoints_of
 from tests.support.cluster import Cluster, channel_of, eventually, leader_overview
@@ -24,6 +25,23 @@ MARK = """
 import os, sys, time
 open(sys.argv[1], 'a').write('x')
 while not os.path.exists(sys.argv[2]): time.sleep(0.05)
+"""
+
+SHOP = """
+import os
+
+@tiflow.task
+def send(order):
+    return order
+
+@tiflow.workflow(limit=tiflow.Limit("per-order", concurrency=1, key="name"))
+def payment(name):
+    tiflow.signal("pay").result()
+    return name, os.environ["BANK"], VERSION
+
+@tiflow.workflow(env={"BANK": "north"})
+def order(name):
+    return payment.options(id=f"payment-{name}").submit(name).result()
 """
 
 
@@ -174,6 +192,44 @@ def test_after_a_rebuild_a_job_of_a_project_gets_its_data_and_keeps_its_result_a
 
     assert list(client.job("shop:copy").results()) == [data]
     eventually((tmp_path / "reported").exists, within_s=30)
+
+
+@pytest.mark.tier(2)
+def test_after_a_rebuild_the_jobs_of_an_app_continue_when_it_is_deployed_again(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    config = {"keepalive-stretch-max": "0s"}
+    cluster = new_cluster(masters=1, executors=1, metadata_url=f"sqlite:///{tmp_path}/db", master_config=config)
+    client = cluster.client()
+    client.apps.deploy(write_app(tmp_path / "app", f"{SHOP}VERSION = 1"))
+    for name in ("a", "b"):
+        client.function("shop/order").options(id=name).start(name)
+    client.function("shop/send").options(id="queued", selectors=["later"]).start(7)
+    eventually(lambda: client.job("payment-a").info() and client.job("payment-b").info(), retry=(NotFound,))
+    eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
+
+    lose_all_disks(cluster)
+    restore(cluster)
+    eventually(lambda: "jobs_restored" in logs(cluster))
+    cluster.add_executor("e2", labels={"later": "1"})
+    cluster.wait_executors(2, within_s=30)
+    note = client.job("queued").info().waiting[-1]
+    client.apps.deploy(write_app(tmp_path / "app", f"{SHOP}VERSION = 2"))
+
+    client.job("a").resume()
+    client.job("payment-a").signal("pay")
+    assert client.job("a").result(timeout=120) == ("a", "north", 2), "an adopted child has its parent's version"
+    client.job("payment-b").resume()
+    client.job("payment-b").signal("pay")
+    assert client.job("payment-b").result(timeout=120) == ("b", "north", 1), "a child can run before its parent"
+    client.job("b").resume()
+    assert client.job("b").result(timeout=120) == ("b", "north", 1)
+    client.job("queued").resume()
+    assert client.job("queued").result(timeout=120) == 7
+    clone = client.start(from_job="payment-a")
+    clone.signal("pay")
+    assert clone.result(timeout=120) == ("a", "north", 2), "the clone of a child has no parent either"
+    assert note.endswith("paused it: its app is lost; deploy shop again before you resume it")
 
 
 def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(

@@ -32,7 +32,7 @@ from tiflow.sched.state.commands import CancelJob, PlaceTasks, PruneJobs, Restor
 from tiflow.sched.state.model import JobState
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.keys import FENCES_PER_MS
-from tiflow.spec.model import SECRET_FILE, JobSpec
+from tiflow.spec.model import SECRET_FILE, GroupSpec, JobSpec, Python
 
 RETRY_S = 0.5
 CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
@@ -198,12 +198,33 @@ def why_it_cannot_continue(spec: JobSpec) -> str:
         reasons.append("its steps are lost, so resuming it repeats all of them")
     if spec.is_pool:
         reasons.append("its calls and their results are lost; cancel it, and run its program again")
-    if any(group.attachments for group in groups):
+    apps = set(map(_app_of, groups)) - {""}
+    if apps:
+        reasons.append(f"its app is lost; deploy {', '.join(sorted(apps))} again before you resume it")
+    if any(map(_has_uploads, groups)):
         reasons.append("its uploaded code or data is lost unless an executor still has it; else submit it again")
     secrets = {name for group in groups for name in group.secrets.values() if not name.startswith(SECRET_FILE)}
     if secrets:
         reasons.append(f"its secrets are lost; store {', '.join(sorted(secrets))} again before you resume it")
+    limits = [use.limit for group in groups for use in group.limits]
+    undefined = {limit.name for limit in limits} - {limit.name for limit in limits if not limit.is_reference}
+    if undefined:
+        reasons.append(f"its limits are lost; define {', '.join(sorted(undefined))} again, or it runs without them")
     return "; ".join(reasons)
+
+
+def _app_of(group: GroupSpec) -> str:
+    """Return the name of the app whose function a group calls; "" if there is no such app."""
+    if isinstance(group.work, Python):
+        return group.work.deployed.partition("/")[0]
+    return ""
+
+
+def _has_uploads(group: GroupSpec) -> bool:
+    """Whether a group needs blobs that no deploy brings back. For a call by name, these are its large arguments."""
+    if _app_of(group):
+        return any(attachment.stop for attachment in group.attachments)
+    return bool(group.attachments)
 
 
 async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_delayed") -> T:

@@ -96,6 +96,8 @@ def _check_limits(state: Tables, uid: int, values: dict[str, Saved | None], fenc
         raise ResourceExhausted(
             f"the checkpoints of a job can have at most {bounds.job_checkpoint_bytes_max} bytes; delete some"
         )
+    if state.restored_from and not state.persisted:
+        return  # the lost cluster may have had higher quotas, and nobody can raise them before the takeover ends
     inline_bytes = sum(len(one.value) for one in new) - sum(len(one.value) for one in old)
     rows = keys + sum(holder not in job.fences for holder in fences)
     need = Need(ROW_BYTES * rows + inline_bytes, data_bytes=size - inline_bytes)
