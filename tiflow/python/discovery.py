@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
@@ -18,6 +19,7 @@ from tiflow.python.runner import Function
 from tiflow.python.signatures import parameters_of
 from tiflow.python.workflows import is_workflow
 from tiflow.spec.failures import describe, traceback_of
+from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, plain
 from tiflow.spec.signatures import Parameter
@@ -133,4 +135,16 @@ def _describe(function: Function) -> Found:
                 f"{target}: {key}: in an app, it must be a workflow, a URL, a command or the path of a job file"
             )
     signed = imported if isinstance(function.function, str) else function
-    return Found(target, function.is_workflow, parameters_of(signed), options, follow_ups)
+    parameters = tuple(_without_unused_defaults(parameters_of(signed), options))
+    return Found(target, function.is_workflow, parameters, options, follow_ups)
+
+
+def _without_unused_defaults(parameters: Iterable[Parameter], options: dict[str, Any]) -> Iterator[Parameter]:
+    """Keep only the defaults that are keys of limits. Other defaults must not leave this process, because they may
+    be secrets, as in ``password=settings.PASSWORD``."""
+    keys = {limit.key for limit in parse_limits(options.get("limit") or [], "limit")}
+    for parameter in parameters:
+        if parameter.name in keys:
+            yield parameter
+        else:
+            yield replace(parameter, default_key=None)

@@ -157,7 +157,7 @@ class EncodedArguments(Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 class StartCall(Request[JobInfo], frozen=True):
     """Start a job that calls a function of an app."""
 
-    right = Right(SUBMITTER, submits=True, schedule="function")
+    right = Right(SUBMITTER, submits=True, app="function")
     function: Text  #: APP/FUNCTION
     arguments: JsonArguments | EncodedArguments
     new_id: Text

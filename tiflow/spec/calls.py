@@ -144,8 +144,8 @@ def _with_keys(use: LimitUse, function: AppFunction, own: GroupSpec, call: Call)
         keys = tuple(key for key in defaults if key is not None)
     if not keys:
         raise InvalidArgument(
-            f"argument {name}: is the key of the limit {use.limit.name}, so it must be a string, a number, a UUID, a "
-            "date or a short tuple of these; a map with keys can have at most 50,000 items"
+            f"argument {name}: is the key of the limit {use.limit.name}, so the call must pass a string, a number, a "
+            "UUID, a date or a short tuple of these; a map with keys can have at most 50,000 items"
         )
     return replace(use, keys=keys)
 

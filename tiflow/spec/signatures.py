@@ -50,7 +50,7 @@ class Parameter(Record, frozen=True):
     is_required: bool = False
     hint: Hint = Hint()  #: of each value, if the parameter collects several
     records: dict[str, tuple[RecordField, ...]] = {}  #: the fields of the classes that `hint` refers to
-    default_key: str | None = None  #: the key that a limit takes from the default; None if it cannot be a key
+    default_key: str | None = None  #: the key that a limit takes from the default; None if the default is no key
 
 
 def match_arguments(parameters: Sequence[Parameter], positional: int, keywords: Collection[str]) -> list[Parameter]:

@@ -5,11 +5,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
+from tiflow.master.auth.redaction import shown_spec
 from tiflow.master.leader.dispatch import assignment
 from tiflow.python.signatures import parameters_of
 from tiflow.sched.apply.calls import REBIND_JOBS_MAX, due_rebinds
 from tiflow.sched.state.commands import CancelJob, DeployApp, RetryTasks, SubmitJob
 from tiflow.sched.state.model import Job
+from tiflow.security.principal import Principal
 from tiflow.spec.apps import AppFunction, AppVersion
 from tiflow.spec.call_options import with_caller_options
 from tiflow.spec.calls import called_group, version_of
@@ -123,3 +125,12 @@ def test_a_workflow_keeps_the_version_of_its_start_until_it_is_retried():
     cluster.event(placement, "canceled")
     cluster.apply(RetryTasks("flow", "retry", job.uid))
     assert version_of(current(cluster, "flow").spec) == newest
+
+
+def test_a_viewer_does_not_get_the_arguments_as_the_keys_of_a_limit():
+    cluster = Cluster()
+    deploy(cluster, "a", limits=(LimitUse(LimitSpec("per-customer", 1, key="customer")),))
+    spec = submission(cluster, "call").spec
+
+    assert "'ada'" in repr(shown_spec(spec, Principal("user", "bob", "submitter")))
+    assert "'ada'" not in repr(shown_spec(spec, Principal("user", "bob", "viewer")))

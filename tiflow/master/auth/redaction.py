@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import redact
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import Command, Framework, JobSpec, Python, Work
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Work
 from tiflow.spec.steps import SIGNAL, Step
 from tiflow.views.records import JobUpdate, TaskInfo
 
@@ -35,9 +35,15 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
         )
         for one in spec.groups
     )
-    if not sees_input:  # a variable or the URL of a package may have a password
-        groups = (replace(one, packages=None, env={}) for one in groups)
+    if not sees_input:
+        groups = (_for_viewers(one) for one in groups)
     return replace(spec, groups=tuple(groups), call=None)  # `call` has parts of the arguments and of `env`
+
+
+def _for_viewers(group: GroupSpec) -> GroupSpec:
+    """A variable or the URL of a package may have a password, and the keys of limits are copies of the items."""
+    limits = tuple(replace(use, keys=()) for use in group.limits)
+    return replace(group, packages=None, env={}, limits=limits)
 
 
 def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
