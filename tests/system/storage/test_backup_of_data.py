@@ -216,3 +216,27 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     code, report = run(cluster, "cluster", "backup", "--verify", directory)
     assert (code, named(report), named(report, "at_risk")) == (1, {"job lost"}, {"job rerun"})
     assert named(restore(cluster, "m1", directory)[1]) == {"job lost"}
+
+
+def test_a_backup_counts_delayed_calls_and_has_no_secret_that_is_the_default_of_a_parameter(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    code = """
+import os
+
+@tiflow.task(limit=tiflow.Limit("per-bank", concurrency=1, key="bank"))
+def charge(bank="north", card=os.environ["CARD"]):
+    pass
+"""
+    cluster = new_cluster(masters=1, executors=1)
+    client, backup = cluster.client(), tmp_path / "backup"
+    client.secrets.put("default/card", "hunter2-hunter2")
+    client.apps.deploy(write_app(tmp_path / "app", code, settings='secrets = { CARD = "default/card" }'))
+    for _ in range(25):
+        client.function("shop/charge").options(delay="1h").start()
+
+    _, report = run(cluster, "cluster", "backup", backup)
+
+    assert (report["jobs"], b"hunter2-hunter2" in backup.read_bytes()) == (25, False)
+    assert len(named(report, "at_risk")) == 27, "the jobs, the app and the secret"
+    assert "and 7 more" in cluster.cli("cluster", "backup", "--verify", str(backup)).stdout

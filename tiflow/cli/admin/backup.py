@@ -29,6 +29,8 @@ _keys_option = click.option(
     help="Directory with secret-keys/ and tls/ of an old master, such as its data directory.",
 )
 
+RISKS_SHOWN = 20  #: without --keys, every waiting call of an app with a secret is at risk
+
 
 @command()
 @click.argument("file", type=OutputPath())
@@ -255,7 +257,7 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
         "last_term": made.last_term,
         "last_index": made.last_index,
         "revision": state.revision,
-        "jobs": len(state.jobs),
+        "jobs": len(state.jobs) + len(state.deferred),
         "executors": len(state.executors),
     }
 
@@ -268,11 +270,14 @@ def show_facts(facts: dict[str, Any], findings: "Findings", *, is_refused: bool 
     facts = facts | {"archive_and_checkpoints": f"without {findings.lacks}" if findings.lacks else "included"}
     losses = [one for one in findings.problems if one.is_loss]
     risks = [one for one in findings.problems if not one.is_loss]
+    risks.sort(key=lambda one: one.kind == "job")  # many jobs must not hide a missing CA
     if print_data(facts | {"cannot_continue": losses, "at_risk": risks, "result": result}):
         return
     if "size" in facts:
         facts["size"] = size(facts["size"])
     lines = [(name.replace("_", " "), str(value)) for name, value in facts.items()]
     lines += [("cannot continue", str(one)) for one in losses]
-    lines += [("at risk", str(one)) for one in risks]
+    lines += [("at risk", str(one)) for one in risks[:RISKS_SHOWN]]
+    if len(risks) > RISKS_SHOWN:
+        lines.append(("at risk", f"and {len(risks) - RISKS_SHOWN:,} more; --json lists all of them"))
     print_fields([*lines, ("result", result)])

@@ -1,11 +1,12 @@
 """Finds the jobs and schedules of a backup that could not continue after a restore. No I/O."""
 
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
+from itertools import chain
 
 from msgspec import Struct
 
 from tiflow.base import terminal
-from tiflow.sched.query.blobs import Use, needed_blobs
+from tiflow.sched.query.blobs import Use, deployed, deployed_blobs, job_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import App, Job, Schedule, group_spec
 from tiflow.spec.blobs import Key
@@ -45,17 +46,14 @@ def problems(state: State, available: Available) -> Iterator[Problem]:
     """Yield the problems of the unfinished jobs, the schedules, the apps and the secrets."""
     key_ids = available.key_ids
     locked = {name: one.key_id for name, one in state.access.secrets.items() if one.key_id not in (key_ids or ())}
-    for owner, uses in needed_blobs(state):
-        if isinstance(owner, Job) and owner.ended_at_ms:
+    for owner in deployed(state):
+        yield from _of_owner(state, owner, deployed_blobs(owner), locked, available)
+    for job in chain(state.jobs.values(), state.deferred.written_after(0)):
+        if job.ended_at_ms:
             continue
-        missing = [key for key, use in uses.items() if use == Use.ACTIVE and key not in available.blobs]
-        if missing:
-            yield _without_blobs(owner, missing)
-        if names := sorted(locked.keys() & _secrets(state, owner)):
-            reason = f"needs the secret {', '.join(names)}, whose key is in no backup"
-            yield _about(owner, reason, f"{_KEYS_REMEDY}, or store the secret again", is_loss=key_ids is not None)
-        if isinstance(owner, Job):
-            yield from _of_job(state, owner, available)
+        needed = [key for key, use in job_blobs(state, job).items() if use == Use.ACTIVE]
+        yield from _of_owner(state, job, needed, locked, available)
+        yield from _of_job(state, job, available)
     for name, key_id in sorted(locked.items()):
         reason = f"is encrypted with the key secret-keys/{key_id}, which is in no backup"
         if key_ids is not None:
@@ -74,6 +72,20 @@ def of_authority(cluster_id: str, expected: bytes, found: bytes | None) -> Itera
     reason += "tls/ca.pem is another CA" if found else "which is in no backup"
     remedy = f"{_KEYS_REMEDY}, or let executors join again and create new tokens"
     yield Problem("cluster", "", cluster_id, reason, remedy, is_loss=found is not None)
+
+
+def _of_owner(
+    state: State, owner: Job | Schedule | App, blobs: Iterable[Key], locked: Container[str], available: Available
+) -> Iterator[Problem]:
+    """Yield the problems with blobs and secrets. `locked` has the names of the secrets whose keys are missing."""
+    missing = [key for key in blobs if key not in available.blobs]
+    if missing:
+        yield _without_blobs(owner, missing)
+    names = sorted(name for name in _secrets(state, owner) if name in locked)
+    if names:
+        reason = f"needs the secret {', '.join(names)}, whose key is in no backup"
+        remedy = f"{_KEYS_REMEDY}, or store the secret again"
+        yield _about(owner, reason, remedy, is_loss=available.key_ids is not None)
 
 
 def _about(owner: Job | Schedule | App, reason: str, remedy: str, *, is_loss: bool = True) -> Problem:
