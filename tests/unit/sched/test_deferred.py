@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from tests.unit.sched.support import POLICY, Cluster
 from tests.unit.sched.test_calls import deploy, rebind, submission
 from tiflow.errors import FailedPrecondition, Rejected
+from tiflow.master.archive.backup_check import Available, problems
+from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.plan.release import releases
@@ -22,15 +24,17 @@ from tiflow.sched.state.commands import (
     Place,
     PlaceTasks,
     ReleaseJobs,
+    RestoreJob,
     ResumeJob,
     RetryTasks,
     SetBounds,
     SubmitJob,
+    WriteCheckpoints,
 )
-from tiflow.sched.state.model import Job, JobState
+from tiflow.sched.state.model import Job, JobState, Saved
 from tiflow.spec.calls import version_of
 from tiflow.spec.limits import LimitSpec, LimitUse, limit_id
-from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec
 
 CALL = GroupSpec("g", Command(("true",)), retry=POLICY)
 
@@ -105,6 +109,30 @@ def test_a_repeated_submission_that_has_joined_a_job_never_runs(cluster):
     assert start(cluster, "b", token="of another process", unique="k").joined_id == "a"
     assert start(cluster, "c", unique="k").id == "c"
     assert run(cluster) == ["c"]
+
+
+def test_a_backup_without_their_data_names_all_deferred_jobs(cluster):
+    group = replace(CALL, attachments=(Attachment(Blob("0" * 64, 10), "value"),))
+    for id in "abcdef":
+        start(cluster, id, group)
+    start(cluster, "without-data", delay_ms=10)
+    cluster.apply(CancelJob("f"))
+
+    assert sorted(problem.name for problem in problems(cluster.state, Available((), (), ()))) == list("abcde")
+
+
+def test_calls_that_a_rebuild_pauses_fit_into_the_quota_as_they_did_before(cluster):
+    cluster.apply(SetBounds(replace(cluster.state.bounds, project_memory_bytes=200_000)))
+    cluster.apply(RestoreJob("lost", 500))
+    ids = [f"shop:j{number}" for number in range(30)]
+    for id in ids:
+        cluster.apply(RestoreJob("lost", 500, JobSpec(id, (CALL,), project="shop"), id, paused=True))
+    cluster.apply(WriteCheckpoints(cluster.state.jobs[ids[-1]].uid, COPIED, 0, (Saved("key", 1, 1, 1, b"1"),)))
+    cluster.register()
+    for id in ids:
+        cluster.apply(ResumeJob(id))
+
+    assert run(cluster)[:5] == ids[:5], "later, the ended jobs fill the quota, because nothing archives them here"
 
 
 def test_a_retry_respects_the_key(cluster):

@@ -30,6 +30,7 @@ from tiflow.sched.state.commands import (
     RecordSteps,
     ResumeJob,
     SendSignal,
+    SetLimit,
     SetProject,
     SubmitJob,
     SuspendJob,
@@ -295,3 +296,14 @@ def test_the_numbers_of_schedules_and_secrets_are_limited_per_project(cluster):
 
     assert [one.spec.project for one in cluster.state.schedules.values()] == ["a", "b"]
     assert [name[0] for name in cluster.state.access.secrets] == ["a", "b"]
+
+
+def test_limits_count_towards_the_quota_but_a_full_project_can_change_them():
+    cluster = Cluster()
+    cluster.apply(SetProject("a", memory_bytes_max=64 * KIB))
+    with suppress(QuotaExceeded):
+        for number in range(100):
+            cluster.apply(SetLimit("a", f"limit-{number}", concurrency=1))
+
+    assert 0 < len(cluster.state.limits) < 100
+    assert cluster.apply(SetLimit("a", "limit-0", concurrency=2)).concurrency == 2

@@ -90,7 +90,7 @@ def list_(names: tuple[str, ...]) -> None:
 @click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask on a terminal.")
 def delete(names: tuple[str, ...], yes: bool) -> int:
-    """Delete projects with their tokens, secrets, schedules and jobs.
+    """Delete projects with their tokens, secrets, apps, schedules and jobs.
 
     All jobs must have ended. A token with several projects loses the deleted ones. `default` is reset instead.
 

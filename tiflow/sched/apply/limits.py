@@ -17,9 +17,11 @@ from tiflow.sched.state.commands import SetLimit, SweepLimits
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.limit_index import id_of, ids_of
 from tiflow.sched.state.model import Bucket, Job, Limit, Starts, group_spec
+from tiflow.sched.state.quota import LIMIT_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.limits import JOB_PREFIX, LimitSpec, limit_id
 from tiflow.spec.model import GroupSpec, Millis
+from tiflow.spec.steps import Need
 
 USED_STEP_MS = 60_000  #: precision of `Limit.used_at_ms`, so that few submissions write the limit
 SWEPT_MAX = 2_000  #: rows of each table that one command deletes
@@ -63,6 +65,7 @@ def set_limit(draft: Draft, command: SetLimit) -> Limit:
         if not has_values or command.name.startswith(JOB_PREFIX):
             raise _not_found(command.name)
         _check_count(state, command.project, [id])
+        check_quota(state, command.project, Need(LIMIT_BYTES), Level.SUBMITTED)
         limit = Limit(id, LimitSpec(command.name))
     if command.reset:
         limit = replace(limit, set_concurrency=None, set_rate=None)

@@ -172,6 +172,8 @@ class State(Tables):
             return True
         if not is_single_call(job) or any(one and job.uid in one.runs for one in draft.schedules.values()):
             return False
+        if job.paused:  # a rebuild pauses whole queues, and paused jobs would never fill the front of their lane
+            return self.usage_of(job.spec.project).jobs >= self.bounds.front_jobs_max
         lane = lane_of(job)
         is_full = len(self.fronts.get(lane, ())) >= self.bounds.front_jobs_max
         return is_full or any(self.deferred.due_in(lane, self.wall_ms))
@@ -418,6 +420,10 @@ class State(Tables):
 
     def _index_limit(self, old: Limit | None, new: Limit | None) -> None:
         self.limit_index.write_limit(old, new)
+        if new is not None:
+            self._charge(new.project, quota.LIMIT_BYTES)
+        if old is not None:
+            self._charge(old.project, -quota.LIMIT_BYTES)
 
     def _index_starts(self, old: Starts | None, new: Starts | None) -> None:
         self.limit_index.write_starts(old, new)

@@ -21,6 +21,7 @@ from tiflow.spec.steps import Need
 # What a record counts apart from its data: about the memory that it takes with its indexes
 JOB_BYTES = 10 << 10  #: also of a schedule
 GROUP_BYTES = 1 << 10
+LIMIT_BYTES = 1 << 10
 CHUNK_BYTES = 1 << 10  #: an `Ended` row
 ROW_BYTES = 300  #: a retry, an event, a checkpoint, a fence or a secret
 
@@ -223,13 +224,16 @@ def recount(state: Tables) -> Iterator[tuple[str, int, int]]:
         rows[uid] += steps.size_bytes
     for job in state.jobs.values():
         yield job.spec.project, job_bytes(job) + rows[job.uid] + events_bytes(state.events.get(job.uid)), 0
-        if job.uid in state.checkpoints.jobs:
-            yield job.spec.project, *checkpoint_bytes(state.checkpoints.jobs[job.uid])
+    for uid, checkpoints in state.checkpoints.jobs.items():
+        if owner := state.job_of(uid):
+            yield owner.spec.project, *checkpoint_bytes(checkpoints)
     for uid, size_bytes in rows.items():
         if deferred := state.deferred.job(uid):  # it can have signals and canceled tasks; `commit` counts its row
             yield deferred.spec.project, size_bytes, 0
     for schedule in state.schedules.values():
         yield schedule.spec.project, JOB_BYTES + schedule.spec_bytes, 0
+    for limit in state.limits:
+        yield project_in(limit), LIMIT_BYTES, 0
     for (limit, _), starts in state.starts.items():
         yield project_in(limit), starts_bytes(starts), 0
     for app in state.apps.values():
