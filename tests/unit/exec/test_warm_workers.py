@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from tests.unit.exec.fake_leader import eventually, python
 from tiflow.python import code, versions
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import EXECUTOR_FAULT, GroupSpec, Packages, Program
 
 APP = """
@@ -82,6 +83,16 @@ async def test_only_jobs_of_one_program_share_a_process(start, leader, run):
     await run("born", keep_warm_ms=0)
     assert await run("born") != first
     assert await run("born") == await run("born")
+
+
+async def test_other_calls_do_not_take_the_process_of_a_function_with_concurrency_1(start, leader, run):
+    await start(leader)
+    serial = (LimitUse(LimitSpec("app:born", 1)),)
+
+    own = await run("born", limits=serial)
+
+    assert await run("born") != own
+    assert await run("born", limits=serial) == own
 
 
 async def test_a_warm_process_never_runs_another_version_of_a_module(start, leader, run, tmp_path):

@@ -255,8 +255,11 @@ def _key(assignment: Assignment) -> object:
     if spec.files is not None:
         shared_packs = [pack for pack in assignment.packs if not pack.stop]
         files = spec.files.working_dir, spec.files.start, shared_packs
+    # Calls that run one at a time get a process of their own. If other calls could take that process, the next call
+    # would load its cached objects again in another one.
+    serial = [use.limit.name for use in spec.limits if use.limit.concurrency == 1 and not use.limit.key]
     return (
         (work.program, assignment.project, work.path, spec.directory, files, spec.packages, spec.setup),
         (spec.env, assignment.variables, spec.secrets, assignment.secrets),
-        (spec.threads, spec.ulimits, "gpu" in spec.resources, bool(assignment.worker)),
+        (spec.threads, spec.ulimits, "gpu" in spec.resources, bool(assignment.worker), serial),
     )
