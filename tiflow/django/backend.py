@@ -5,7 +5,6 @@ import inspect
 import math
 import os
 import socket
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -22,7 +21,7 @@ from tiflow.django import tasks_api
 from tiflow.django.tasks_api import TaskResultStatus, normalize_json, signals
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.python.encoding import ARGUMENTS, encode_plain
-from tiflow.python.raised import RemoteTraceback
+from tiflow.python.raised import remote_traceback
 from tiflow.python.runner import APP_VARIABLE
 from tiflow.python.signatures import check_arguments
 from tiflow.sdk.current import current
@@ -267,8 +266,10 @@ def _attempt(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[
     """Yield the result of the running attempt, as far as it is known without a request, and send its signals."""
     task, attempt, now = import_string(f"{function.__module__}.{function.__qualname__}"), current(), timezone.now()
     result = _new_result(
-        task, attempt.job_id, args, kwargs, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
+        task, attempt.job_id, [], {}, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now
     )
+    # The constructor accepts only JSON values, but REST and the command line convert arguments by their type hints.
+    _set(result, args=list(args), kwargs=dict(kwargs))
     result.worker_ids.extend([""] * (attempt.attempt - 1) + [socket.gethostname()])
     signals.task_started.send(Backend, task_result=result)
     try:
@@ -308,10 +309,7 @@ def _set(result: Any, **fields: Any) -> None:
 
 
 def _task_error(error: BaseException) -> Any:
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, RemoteTraceback):
-        cause = cause.__cause__
-    text = "".join(traceback.format_exception(error)) if cause is None else cause.args[0]
+    text = remote_traceback(error)
     kind = type(error)
     return tasks_api.TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
 

@@ -5,7 +5,9 @@ that deploys never imports the app, and a version that does not import on an exe
 """
 
 import importlib
+import os
 import pkgutil
+import sys
 from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any
@@ -13,11 +15,11 @@ from typing import Any
 from msgspec import Struct, msgpack
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import running
+from tiflow.python import django_connections, running
+from tiflow.python.raised import Raised
 from tiflow.python.runner import Function
 from tiflow.python.signatures import parameters_of
 from tiflow.python.workflows import is_workflow
-from tiflow.spec.failures import describe, traceback_of
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, plain
 from tiflow.spec.signatures import Parameter
@@ -48,13 +50,44 @@ def describe_app(modules: list[str]) -> bytes:
             with running.importing():
                 importlib.import_module(name)
         except (Exception, SystemExit) as error:  # noqa: BLE001  the user's code may raise anything
-            reason = f"module {name} cannot be imported: {describe(error)}"
-            return msgpack.encode(Description(error=reason, traceback=traceback_of(error)))
+            raised = Raised.capture(error)
+            reason = f"module {name} cannot be imported: {raised.description}"
+            return msgpack.encode(Description(error=reason, traceback=raised.trace))
     try:
+        _check_django_paths()
         functions = {name: _describe(function) for name, function in find_functions(modules).items()}
     except (InvalidArgument, TypeError) as error:
         return msgpack.encode(Description(error=str(error)))
     return msgpack.encode(Description(functions))
+
+
+def _check_django_paths() -> None:
+    """Raise InvalidArgument if Django would store data in the worker's copy of the app, where it would be lost."""
+    if "django.conf" not in sys.modules or not django_connections.is_configured():
+        return
+    copy = running.working_dir
+    settings = [name for name, path in _django_paths() if (os.path.realpath(path) + os.sep).startswith(copy)]
+    if settings:
+        raise InvalidArgument(
+            f"{' and '.join(settings)} must not depend on BASE_DIR or the current directory: tasks run in a copy of "
+            "the project, so they would not see the web server's data, and what they write would be lost; use an "
+            "absolute path in Django's settings, such as one below /var/tmp/mysite"
+        )
+
+
+def _django_paths() -> Iterator[tuple[str, str]]:
+    """Yield the name and the path of each setting that makes Django write to the local disk."""
+    from django.conf import settings
+
+    for alias, database in settings.DATABASES.items():
+        path = str(database.get("NAME", ""))
+        is_sqlite = database.get("ENGINE", "").endswith(("sqlite3", "spatialite"))
+        is_deployed = os.path.isfile(path) and os.path.getsize(path) > 0  # `inputs` names it, so that tasks read it
+        if is_sqlite and path and not path.startswith((":memory:", "file:")) and not is_deployed:
+            yield f'DATABASES["{alias}"]["NAME"]', path
+    storage = getattr(settings, "STORAGES", {}).get("default", {})
+    if settings.MEDIA_ROOT and storage.get("BACKEND", "").endswith(".FileSystemStorage"):
+        yield "MEDIA_ROOT", storage.get("OPTIONS", {}).get("location", settings.MEDIA_ROOT)
 
 
 def find_functions(modules: Iterable[str]) -> dict[str, Function]:

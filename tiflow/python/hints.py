@@ -9,7 +9,8 @@ import sys
 from contextlib import suppress
 from functools import cache
 
-from tiflow.python import running
+from tiflow.python import django_connections, running
+from tiflow.python.runner import APP_VARIABLE
 from tiflow.spec.model import GroupSpec, Python
 from tiflow.spec.packages import describe
 
@@ -24,8 +25,8 @@ def add_note(error: BaseException) -> str:
             remedy = _for_module(error.name, running.group)
         elif isinstance(error, FileNotFoundError) and error.filename and running.group:
             remedy = _for_file(os.fsdecode(error.filename), running.group)
-        elif _lacks_django_setup(error) and running.group and not running.group.setup:
-            remedy = 'Django needs the options setup="django:setup" and env={"DJANGO_SETTINGS_MODULE": ...}'
+        elif _lacks_django_setup(error) and running.group:
+            remedy = _for_django(running.group)
         if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):
             error.add_note(_NOTE + remedy)
     return remedy
@@ -36,6 +37,17 @@ def _lacks_django_setup(error: BaseException) -> bool:
     return kind.__module__ == "django.core.exceptions" and kind.__name__ in (
         "AppRegistryNotReady",
         "ImproperlyConfigured",
+    )
+
+
+def _for_django(group: GroupSpec) -> str:
+    if group.setup and django_connections.is_configured():
+        return ""
+    if APP_VARIABLE in group.env:
+        return 'Django needs setup = "django:setup" and env = { DJANGO_SETTINGS_MODULE = "..." } in [tool.tiflow]'
+    return (
+        f"if this function belongs to a deployed app, set {APP_VARIABLE} for its caller; otherwise Django needs the "
+        'options setup="django:setup" and env={"DJANGO_SETTINGS_MODULE": ...}'
     )
 
 
@@ -60,6 +72,8 @@ def _for_module(name: str, group: GroupSpec) -> str:
         package = f"add its package to packages = {describe(group.packages)}"
     if not (group.files and group.files.working_dir):
         own = 'send it with working_dir="."'
+    elif APP_VARIABLE in group.env:
+        own = "it must be in the directory of the app, and not be listed in .gitignore"
     elif group.is_attached:
         own = "connect again: calls have working_dir as it was at the first call, without what .gitignore lists"
     else:

@@ -26,7 +26,17 @@ Mask: TypeAlias = Callable[[str], str]  #: hides the secrets in a text
 CAUSES_MAX = 8
 _OMITTED = "\n[…]\n"
 #: modules whose frames are left out of tracebacks: before the first frame of the user, and after it
-_LEADING_FRAMES = ("tiflow.exec.", "tiflow.python.", "tiflow.sdk.", "tiflow.replay.", "asyncio.", "contextvars")
+_LEADING_FRAMES = (
+    "tiflow.exec.",
+    "tiflow.python.",
+    "tiflow.sdk.",
+    "tiflow.replay.",
+    "tiflow.testing.eager",
+    "tiflow.django.",
+    "asyncio.",
+    "contextvars",
+    "importlib",
+)
 _INNER_FRAMES = ("tiflow.python.calls", "tiflow.python.runner", "tiflow.sdk.", "tiflow.replay.")
 
 
@@ -100,6 +110,16 @@ class CallFailed(BaseException):
 
 _decode = msgpack.Decoder(Raised).decode
 _decode_extension = msgpack.Decoder(msgpack.Ext).decode
+
+
+def remote_traceback(error: BaseException) -> str:
+    """Return the traceback of an exception in its worker process, or its local traceback if it was raised here."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, RemoteTraceback):
+            return str(cause.args[0])
+        cause = cause.__cause__
+    return "".join(traceback.format_exception(error))
 
 
 def user_traceback(error: BaseException, mask: Mask | None = None) -> str:

@@ -1,6 +1,5 @@
 """Imports a new version on an executor, before it becomes current."""
 
-import traceback
 from contextlib import suppress
 
 from msgspec import msgpack
@@ -11,10 +10,11 @@ from tiflow.client.connection import Connection
 from tiflow.client.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, RemoteError, TaskFailed, TiflowError
 from tiflow.python.discovery import Description, Found
+from tiflow.python.raised import remote_traceback
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.apps import AppVersion
-from tiflow.spec.failures import describe
+from tiflow.spec.failures import describe_with_notes
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import JobSpec, Millis, Program, Python
 from tiflow.spec.selectors import can_match, matches
@@ -98,6 +98,5 @@ def _failure(job: Job[bytes]) -> Description:
     except (TaskFailed, RemoteError) as error:
         return Description(error=f"{error}; {hint}")
     except Exception as error:  # noqa: BLE001  `setup` may raise anything
-        remote = traceback.format_exception(error.__cause__ or error)
-        return Description(error=f"{describe(error)}; {hint}", traceback="".join(remote))
+        return Description(error=f"{describe_with_notes(error)}; {hint}", traceback=remote_traceback(error))
     return Description(error=f"the job {job.id} has failed; {hint}")
