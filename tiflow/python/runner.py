@@ -6,9 +6,10 @@ workflow, which records steps. Everywhere else it belongs to the current client,
 
 import functools
 import inspect
+import os
 import pkgutil
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
@@ -27,6 +28,12 @@ Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]  #: the positional
 
 APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
 WRAPPERS_MAX = 100  #: depth to which decorators and partials are followed
+#: what to write instead of the methods of a Celery task
+_CELERY_METHODS = {
+    "delay": "{}.start(...)",
+    "apply_async": "{}.options(...).start(...)",
+    "delay_on_commit": "tiflow.django.start_on_commit({}, ...)",
+}
 
 
 class Function:
@@ -118,6 +125,9 @@ class Function:
             """Provide the attributes of the function, such as `cache_clear`, and `__code__` for `inspect`."""
             if name in (*Function.__slots__, "function", "_origin") or isinstance(self._wrapped, str):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            if name in _CELERY_METHODS and not hasattr(self._wrapped, name):
+                instead = _CELERY_METHODS[name].format(self.__name__)
+                raise AttributeError(f"{self.__name__} has no method {name}; write {instead}")
             return getattr(self._wrapped, name)
 
     def __reduce__(self) -> str | tuple[Any, ...]:
@@ -288,6 +298,8 @@ workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", defau
 
 #: whether this thread works for a coroutine, and so must choose the connection that the coroutine would choose
 serves_coroutine: ContextVar[bool] = ContextVar("serves_coroutine", default=False)
+#: replaces `asyncio.to_thread` in eager mode, where the thread that starts a call also runs it
+eager_to_thread: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None
 
 
 async def start_in_thread(start: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -298,7 +310,8 @@ async def start_in_thread(start: Callable[..., Any], args: tuple[Any, ...], kwar
         serves_coroutine.set(True)  # in the thread's copy of the context
         return start(*args, **kwargs)
 
-    return await asyncio.to_thread(call)
+    to_thread = eager_to_thread or asyncio.to_thread
+    return await to_thread(call)
 
 
 def replay_runner() -> Runner | None:
@@ -320,6 +333,16 @@ def wait_ms(duration: Any, key: str) -> Millis:
     if type(duration) in (int, float):
         duration = max(duration, 0)
     return duration_ms(duration, key, 0, WAIT_MS_MAX)
+
+
+def refuse_submit_in_app(function: Function) -> None:
+    """Raise FailedPrecondition if this process calls the functions of an app by name."""
+    if os.environ.get(APP_VARIABLE):
+        name = function.__name__
+        raise FailedPrecondition(
+            f"{APP_VARIABLE} is set, and submit and map cannot call the functions of an app; write "
+            f"{name}.start(...) or {name}.start_map(...), or submit from a workflow"
+        )
 
 
 def refuse_in_workflow() -> None:

@@ -98,6 +98,15 @@ def as_attempt(variables: dict[str, str], group: GroupSpec, function: Callable[[
         return thread.submit(Context().run, attempt).result()
 
 
+async def to_test_thread(function: Callable[[], T]) -> T:
+    """Call a function outside the event loop. With Django, choose the thread that has the transaction of the test."""
+    if "django.db" not in sys.modules:
+        return await asyncio.to_thread(function)
+    from asgiref.sync import sync_to_async
+
+    return await sync_to_async(function)()
+
+
 def _has_running_loop() -> bool:
     try:
         asyncio.get_running_loop()

@@ -15,7 +15,7 @@ from tiflow.client.job import Job
 from tiflow.client.outcomes import Outcome, OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.python import calls, pickler, workflows
+from tiflow.python import calls, pickler, runner, workflows
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import Raised
@@ -27,8 +27,8 @@ from tiflow.spec.job_file import job_spec
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
-from tiflow.spec.options import FOLLOW_UPS, SCHEDULE_KINDS, START, SUBMIT, WORKFLOW, check_options
-from tiflow.testing.eager_calls import EagerCall
+from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
+from tiflow.testing.eager_calls import EagerCall, to_test_thread
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerJob, EagerMasters
 from tiflow.views.records import JobUpdate
 
@@ -56,6 +56,7 @@ def eager() -> Iterator["EagerClient"]:
     """
     client = EagerClient()
     outer, connect.substitute = connect.substitute, client
+    outer_to_thread, runner.eager_to_thread = runner.eager_to_thread, to_test_thread
     try:
         yield client
     except BaseException as error:
@@ -64,6 +65,7 @@ def eager() -> Iterator["EagerClient"]:
         raise
     finally:
         connect.substitute = outer
+        runner.eager_to_thread = outer_to_thread
     unread = client._runner.unread()
     if unread:
         listed = "; ".join(f"{name}: {describe(failure)}" for name, failure in unread[:10])
@@ -158,7 +160,8 @@ class _Runner:
         self._failed: list[tuple[str, _EagerFuture]] = []
 
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
-        given = check_options(function.explicit_options, SUBMIT)
+        runner.refuse_submit_in_app(function)
+        given = check_options(function.run_options, SUBMIT)
         group = _spec_of(function, given, is_call=True).groups[0]
         keys, futures = KeyReader(function, given), []
         for args, kwargs in arguments:
@@ -187,8 +190,7 @@ class _Runner:
         return self._start(function, ((args, kwargs) for args in zip(*iterables, strict=True)), is_call=False)
 
     def _start(self, function: Function, arguments: Iterable[Arguments], *, is_call: bool) -> Job[Any]:
-        options = {name: value for name, value in function.explicit_options.items() if name not in SCHEDULE_KINDS}
-        given = check_options(options, WORKFLOW if function.is_workflow else START)
+        given = check_options(function.run_options, WORKFLOW if function.is_workflow else START)
         spec = _spec_of(function, given, is_call=is_call)
         keys, made = KeyReader(function, given), []
         for args, kwargs in arguments:

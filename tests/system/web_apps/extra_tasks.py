@@ -3,10 +3,10 @@
 import asyncio
 import os
 import time
-from datetime import timedelta
+from datetime import date, timedelta
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.utils import timezone
@@ -38,6 +38,21 @@ def second_attempt(context, value, *, fail=False):
 @tiflow.django.options(calls_per_worker=10)
 async def count_orders():
     return await Order.objects.acount()
+
+
+@task
+def year_of(day: date):
+    return day.year
+
+
+@tiflow.task
+def count_now():
+    return Order.objects.count()
+
+
+@tiflow.task
+async def count_nested():
+    return await Order.objects.acount(), await (await count_now.astart())
 
 
 def note_connection():
@@ -120,8 +135,19 @@ def check_backend():
     assert [tiflow.connect().job(id).wait("2m").state for id in kept] == ["succeeded"] * 2
 
 
+def check_eager():
+    check_backend()
+    with transaction.atomic():  # as in a TestCase that requests an async view
+        Order.objects.create(customer="ada@example.com", quantity=1)
+        assert async_to_sync(count_now.astart)().result() == 1
+        assert async_to_sync(count_nested.astart)().result() == (1, 1)
+        transaction.set_rollback(True)
+    assert asyncio.run(count_nested.astart()).result() == (0, 0)
+
+
 def check_cluster():
     check_backend()
+    assert tiflow.connect().function("shop/year_of").start_json(["2030-05-01"], {}).result() == 2030
     for function in (query, query_async, query_shared):
         deadline_s = time.monotonic() + 120
         while (answer := function.start().result())[1] < 3:  # until a process has served three calls
@@ -134,5 +160,5 @@ def check_cluster():
         count_orders.enqueue()
     env = {name: os.environ[name] for name in ("DJANGO_SETTINGS_MODULE", "SHOP_DATA_DIR")}
     assert query_in_steps.options(setup="django:setup", env=env).start().result()
-    with pytest.raises(tiflow.TaskFailed, match="django:setup"):
+    with pytest.raises(tiflow.TaskFailed, match=r"set TIFLOW_APP.*django:setup"):
         query.start().result()

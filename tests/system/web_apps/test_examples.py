@@ -4,8 +4,12 @@ import shutil
 import socket
 from pathlib import Path
 
+import pytest
+
+from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.web_apps import WebApp
+from tiflow.errors import InvalidArgument
 
 
 def test_the_django_shop_sends_invoices(cluster: Cluster, tmp_path: Path):
@@ -30,10 +34,39 @@ def test_the_django_backend_behaves_alike_on_a_cluster_and_in_eager_mode(cluster
         project = app.root / "pyproject.toml"
         project.write_text(project.read_text().replace('"shop.tasks"', '"shop.tasks", "extra_tasks"'))
         app.python("manage.py", "migrate")
-        in_eager_mode = "import extra_tasks, tiflow.testing\nwith tiflow.testing.eager(): extra_tasks.check_backend()"
+        in_eager_mode = "import extra_tasks, tiflow.testing\nwith tiflow.testing.eager(): extra_tasks.check_eager()"
         app.python("manage.py", "shell", "-c", in_eager_mode)
         app.deploy()
         app.python("manage.py", "shell", "-c", "import extra_tasks; extra_tasks.check_cluster()")
+
+
+@pytest.mark.tier(2)
+def test_a_deploy_says_what_a_new_django_project_lacks(cluster: Cluster, tmp_path: Path):
+    code = "import django.contrib.contenttypes.models\n@tiflow.task\ndef f(): ..."
+    setup = 'setup = "django:setup"\n'
+    complete = setup + 'env = { DJANGO_SETTINGS_MODULE = "site_settings" }\n'
+
+    def deploy(settings: str, directory: str = "Path(__file__).parent") -> None:
+        (tmp_path / "site_settings.py").write_text(
+            "from pathlib import Path\n"
+            "INSTALLED_APPS = ['django.contrib.contenttypes']\n"
+            f"DATABASES = dict(default=dict(ENGINE='django.db.backends.sqlite3', NAME={directory} / 'db.sqlite3'))\n"
+            f"MEDIA_ROOT = {directory} / 'media'\n"
+        )
+        cluster.client().apps.deploy(write_app(tmp_path, code, app="new", settings=settings), dry_run=True)
+
+    with pytest.raises(InvalidArgument, match=r"DATABASES.* and MEDIA_ROOT must not depend on BASE_DIR"):
+        deploy(complete)
+    for settings in ("", setup):
+        with pytest.raises(InvalidArgument, match=r"Django needs .* in \[tool.tiflow\]") as refusal:
+            deploy(settings)
+        assert refusal.value.__notes__[0].startswith("Traceback")
+        assert "importlib" not in refusal.value.__notes__[0]
+    deploy(complete, f"Path({str(tmp_path)!r})")
+
+    (tmp_path / "db.sqlite3").write_text("data that tasks only read")
+    with pytest.raises(InvalidArgument, match="not deployed: MEDIA_ROOT must not"):
+        deploy(complete + 'inputs = ["db.sqlite3"]')
 
 
 def test_the_fastapi_app_reports_on_servers(cluster: Cluster, tmp_path: Path):

@@ -130,3 +130,11 @@ def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):
 def test_importing_is_cheap():
     code = "import sys, tiflow.testing; sys.exit(any(name in sys.modules for name in ('asyncio', 'msgspec')))"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_submit_follows_the_rules_of_a_cluster(monkeypatch: pytest.MonkeyPatch):
+    with eager():
+        assert tiflow.task(cron="@daily")(abs).submit(-1).result() == 1
+        monkeypatch.setenv("TIFLOW_APP", "shop")
+        with pytest.raises(FailedPrecondition, match=r"write echo\.start"):
+            echo.submit(1)

@@ -1,6 +1,5 @@
 """The runner of a connection: where `submit`, `map` and executors hand over their calls."""
 
-import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,7 +18,7 @@ from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls, pickler
 from tiflow.python.limits import KeyReader, with_own_limit
-from tiflow.python.runner import APP_VARIABLE, Arguments, Function, callable_of, name_of
+from tiflow.python.runner import Arguments, Function, callable_of, name_of, refuse_submit_in_app
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in
 from tiflow.spec.options import JOB_KINDS, SUBMIT, check_options
@@ -47,12 +46,7 @@ class ClusterRunner:
         return queue
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        if os.environ.get(APP_VARIABLE):
-            name = function.__name__
-            raise FailedPrecondition(
-                f"{APP_VARIABLE} is set, and submit and map cannot call the functions of an app; write "
-                f"{name}.start(...) or {name}.start_map(...), or submit from a workflow"
-            )
+        refuse_submit_in_app(function)
         options = {}
         if function.run_options:
             options = check_options(function.run_options, SUBMIT)
