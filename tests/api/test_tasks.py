@@ -394,6 +394,7 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Client):
             parallel(joblib.delayed(divmod)(1, n) for n in range(3))
         assert parallel(joblib.delayed(pow)(n, 2) for n in range(200)) == [n * n for n in range(200)]
         assert os.getpid() not in parallel(joblib.delayed(os.getpid)() for _ in range(3))
+        assert parallel([joblib.delayed(os.getenv)("OMP_NUM_THREADS")]) == ["1"]
         keys = joblib.Parallel(batch_size=3)(joblib.delayed(lambda: tiflow.current().key)() for _ in range(12))
         assert len(set(keys)) == 12
 
@@ -472,3 +473,36 @@ def test_a_configured_cluster_that_is_down_is_not_replaced_by_a_local_one(tmp_pa
     script = "import tiflow; print('local' in repr(tiflow.connect()))"
     with python(tmp_path, script, TIFLOW_MASTER_ADDRS="127.0.0.1:1") as process:
         assert process.stdout.read() == "False\n"
+
+
+def refused(function):
+    @functools.wraps(function)
+    def check():
+        raise PermissionError
+
+    return check
+
+
+@refused
+@tiflow.task
+def export():
+    return "exported"
+
+
+@pytest.mark.tier(2)
+def test_a_decorator_above_a_task_is_never_skipped(connected: tiflow.Client):
+    for method in ("submit", "start"):
+        assert not hasattr(export, method)
+        with pytest.raises(TypeError, match="has a decorator above"):
+            getattr(export.__wrapped__, method)()
+
+
+@pytest.mark.tier(2)
+def test_keyword_arguments_may_have_the_names_of_our_own_parameters(connected: tiflow.Client):
+    named = {"function": 1, "self": 2, "fn": 3, "timeout": 4}
+    echo = tiflow.task(lambda **kwargs: kwargs)
+    steps = tiflow.workflow(lambda **kwargs: echo.submit(**echo(**kwargs)).result())
+
+    with connected.executor() as pool:
+        calls = [echo.submit(**named), echo.start(**named), steps.start(**named), pool.submit(echo, **named)]
+        assert tiflow.gather(calls, LONG_S) == [named] * 4
