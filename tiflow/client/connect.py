@@ -133,8 +133,9 @@ def current_client() -> Client:
             return cast("Client", connection)
         if not _is_dev_running():
             raise FailedPrecondition(
-                "no cluster is configured; set TIFLOW_MASTER_ADDRS or a context, or call tiflow.connect() first. "
-                "Only tiflow.connect() starts a local cluster"
+                "no cluster is configured; run `tiflow dev`, set TIFLOW_MASTER_ADDRS or a context, or call "
+                "tiflow.connect() first. Only tiflow.connect() starts a local cluster. In unit tests, use "
+                "tiflow.testing.eager"
             )
     for earlier in _automatic.copy():
         is_of_other_task = earlier != task and not running.is_shared  # calls that share a process remove their own

@@ -22,7 +22,7 @@ from tiflow.spec.model import GroupSpec, Python
 from tiflow.spec.rules import check_fields
 
 _FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str}
-_RATE = re.compile(r"(\d{1,9}) ?/ ?(\d[\d.]*)?([a-z]+)")
+_RATE = re.compile(r"(\d{1,9}) ?/ ?(\d[\d.]*)?(ms|[smhd])")
 _ITEM_KEY = re.compile(r"\{item(?:\.([^{}]+))?\}")
 
 

@@ -357,7 +357,8 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
     given = {}
     for name, value in options.items():
         if name not in KINDS:
-            raise TypeError(f"unexpected keyword argument {name!r}; {_suggest(name, sorted(place.options))}")
+            remedy = _CELERY_OPTIONS.get(name) or _suggest(name, sorted(place.options))
+            raise TypeError(f"unexpected keyword argument {name!r}; {remedy}")
         if value is None:
             continue
         key = key_of(name)
@@ -380,6 +381,17 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
     return given
 
 
+_CELERY_OPTIONS = {
+    "acks_late": "remove it, because a call always runs again if its executor is lost",
+    "autoretry_for": "use retry_on together with retries",
+    "bind": "remove it and the parameter self; tiflow.current() describes the running attempt",
+    "countdown": "use delay",
+    "eta": "use delay",
+    "queue": "use selectors to choose executors, or priority to order calls",
+    "rate_limit": 'write limit=tiflow.Limit("mail", rate="10/s")',
+    "soft_time_limit": "use timeout and grace",
+    "time_limit": "use timeout",
+}
 _REMEDIES = {
     "calls_per_worker": "only the calls of an async def task can share a process",
     "output": "the output is in the logs of the job",

@@ -22,6 +22,7 @@ class OrderTests(TestCase):
         self.assertEqual(revenue.start().result(), 2_500)
 
     def test_sending_is_retried_while_the_mail_server_is_down(self):
-        with mock.patch("django.core.mail.EmailMessage.send", side_effect=ConnectionError) as send:
+        outage = mock.patch("django.core.mail.EmailMessage.send", side_effect=ConnectionError)
+        with outage as send, self.assertLogs("django_tasks", "ERROR"):  # with Django 6: "django.tasks"
             self.assertEqual(self.order(), {"invoice": "FAILED", "errors": ["builtins.ConnectionError"]})
         self.assertEqual(send.call_count, 6)

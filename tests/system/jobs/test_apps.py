@@ -149,6 +149,19 @@ def test_a_broken_version_does_not_become_current(
     assert client.apps.get("broken").version == good
 
 
+def test_the_command_line_shows_a_failed_call_and_a_misspelled_limit(cluster: Cluster, tmp_path: Path):
+    code = "@tiflow.task(concurrency=1)\ndef fail(): raise ValueError('row 17')"
+    version = cluster.client().apps.deploy(write_app(tmp_path, code, app="rows")).version
+
+    assert cluster.cli("job", "run", "rows/fail", "--id", "row").stderr.count("ValueError") == 1
+    shown = cluster.cli("job", "get", "row").stdout
+    assert version in shown
+    assert "ValueError: row 17" in shown
+    assert "main/0" not in shown
+    assert "no code declares" in cluster.cli("limit", "set", "rows/fial", "--rate", "1/s").stderr
+    assert not cluster.cli("limit", "set", "rows/fail", "--rate", "1/s").stderr
+
+
 def test_rollback_and_delete(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     old, new = (client.apps.deploy(write_app(tmp_path, WORD.format(word), app="back")).version for word in "ab")
@@ -184,6 +197,7 @@ def test_tiflow_dev_redeploys_and_survives_a_broken_edit(tmp_path: Path):
             dev.terminate()
 
     assert log.read_text().count("app shop: version") == 2
+    assert log.read_text().count("TIFLOW_APP=shop") == 1
     assert "line 2, in <module>" in log.read_text()
 
 

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+import tiflow
 from tiflow.client.calls.output import ShownOutput
 from tiflow.client.display import progress
 from tiflow.client.shipping import inputs, working_dir
@@ -97,3 +98,12 @@ def test_a_pool_shows_the_build_of_each_executor_once(capsys):
         output.show_preparations([line], shown)
 
     assert capsys.readouterr().err == f"tiflow: e1 fetches 1MiB\ntiflow: e1 {builds}\ntiflow: e2 {builds}\n"
+
+
+def test_the_habits_of_celery_get_their_translation():
+    with pytest.raises(AttributeError, match=r"write abs\.start"):
+        tiflow.task(abs).delay(1)
+    with pytest.raises(TypeError, match=r"tiflow\.current"):
+        tiflow.task(bind=True)(abs)
+    with pytest.raises(InvalidArgument, match='"10/min": must be starts per duration'):
+        tiflow.Limit("mail", rate="10/min")

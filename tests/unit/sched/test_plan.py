@@ -332,7 +332,7 @@ def test_retries_that_are_not_due_are_ignored_and_their_time_is_explained(cluste
     cluster.now_ms = due_ms - 1
     assert planned(cluster, a=2) == []
     (reason,) = explain(cluster.state, job.uid, cluster.now_ms, {"uid-a": 2})
-    assert reason.held == "they failed before; the next retry is due in 1 ms"
+    assert reason.held == "they failed before; the next retry is due in 1ms"
     assert reason.summary == f"g: 1 of 1 tasks wait: {reason.held}"
     assert (reason.cause, reason.waits_for) == ("backoff", "the next retry")
     cluster.now_ms = look_ms

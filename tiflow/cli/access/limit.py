@@ -8,7 +8,7 @@ import click
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.job_file import project_option
-from tiflow.cli.common.output import print_data, print_table
+from tiflow.cli.common.output import note, print_data, print_table
 
 if TYPE_CHECKING:
     from tiflow.views.records import LimitInfo
@@ -61,6 +61,8 @@ def set_(
     info = connect().limits.set(name, concurrency=concurrency, rate=rate, paused=paused, reset=reset, project=project)
     if not print_data(info):
         _print_limits([info])
+    if not (info.declared_concurrency or info.declared_rate or info.running or info.waiting):
+        note(f"no code declares the limit {info.name}; if you meant another one, see `tiflow limit list`")
 
 
 def _print_limits(limits: Iterable["LimitInfo"]) -> None:

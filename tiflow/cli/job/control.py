@@ -103,8 +103,8 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
     """Retry the failed tasks of jobs that have ended, or restart long-running jobs.
 
     Tasks that failed or were canceled run again, and so do the groups that were skipped because of them. Tasks that
-    succeeded keep their results. A workflow continues at the step that failed, with the same code. --all selects
-    canceled jobs only with --state canceled.
+    succeeded keep their results. A workflow continues at the step that failed. The functions of an app run its
+    current version, and other jobs keep their code. --all selects canceled jobs only with --state canceled.
 
     The members of a long-running job are stopped if they are running, and continue from their checkpoints. --task
     restarts only one member.

@@ -78,6 +78,7 @@ def _show_job(info: JobDetails) -> None:
         ("state", info.state),
         ("type", info.type),
         ("function", info.function),
+        ("version", info.version),
         ("parent", info.parent),
         ("project", info.project if info.project != "default" else ""),
         ("unique", info.unique),
@@ -118,6 +119,12 @@ def print_errors(info: JobDetails, *, err: bool) -> None:
     if info.has_members:  # the error of the job says more, and steps may fail harmlessly
         if info.state == "failed":
             note(f"to see the output: tiflow job logs {info.id}")
+        return
+    if info.total == info.failed == 1 and info.errors.errors and info.function:
+        (only,) = info.errors.errors
+        if not err:  # on stderr, the verdict follows with the same error
+            echo(f"failed {_places(only)}: {only.example.strip()}")
+        note(f"to see the output: tiflow job logs {info.id}")
         return
     shown = info.errors.errors if is_wide() else info.errors.errors[:SHOWN_ERRORS]
     for one in shown:

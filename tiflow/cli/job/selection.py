@@ -110,7 +110,7 @@ def select(
     if "--project" in named and not by_filter:
         raise click.UsageError(f"--project: needs --all, and no ids; {PROJECT_HINT}")
     if named and not by_filter:
-        raise click.UsageError(f"{named[0]}: needs --all, and no ids")
+        raise click.UsageError(f"{named[0]}: needs --all instead of ids, to {action.verb} all jobs that match")
     if bool(ids) == by_filter:
         raise click.UsageError("give either the ids of jobs, or --all with filters")
     if ids:

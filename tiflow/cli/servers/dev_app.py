@@ -50,12 +50,15 @@ def _keep_deployed(master_addrs: str, root: Path, stop: Event) -> None:
 def _deploy(client: Client, root: Path, stop: Event) -> bool:
     """Deploy the app, and print the outcome. Return False if the same files should be tried again."""
     try:
-        print_deployment(client.apps.deploy(root), err=True)
+        deployment = client.apps.deploy(root)
     except TiflowError as error:
         if not stop.is_set():
             print_notes(error)
             print_error(error)
         return not isinstance(error, Unavailable)
+    print_deployment(deployment, err=True)
+    if deployment.previous in ("", deployment.version):  # not after each edit
+        echo(f"to call its functions, start your web server or script with TIFLOW_APP={deployment.name}", err=True)
     return True
 
 

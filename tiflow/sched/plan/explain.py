@@ -295,7 +295,7 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
         retries = state.retries.get((group.uid, group.name), {})
         wait_ms = min((row.due_at_ms for row in retries.values()), default=0) - now_ms
         if wait_ms > 0:
-            text = f"they failed before; the next retry is due in {wait_ms} ms"
+            text = f"they failed before; the next retry is due in {span(wait_ms / 1_000)}"
             return _Obstacle("backoff", text, "the next retry")
     if text := missing_secret(state, job, group, keys):
         return _Obstacle("secret", text)
@@ -312,7 +312,7 @@ def _limit_obstacle(state: State, bucket: Bucket, now_ms: Millis) -> _Obstacle:
     else:
         text = f"{name}: its rate of {limit.rate} is used up"
         if (at_ms := grants.next_start_ms(bucket)) is not None:
-            text += f"; the next start is allowed in {show_duration(at_ms - now_ms)}"
+            text += f"; the next start is allowed in {span((at_ms - now_ms) / 1_000)}"
     return _Obstacle("limit", text, f"{name} (paused)" if limit.paused else name)
 
 
