@@ -30,6 +30,18 @@ def test_stragglers_keep_the_slots_and_the_memory_of_their_processes():
     assert [placement.job_id for placement in cluster.schedule()] == ["other"]
 
 
+def test_calls_that_join_a_process_leave_their_limit_to_a_task_with_a_higher_priority():
+    cluster = Cluster()
+    cluster.register(slots=2)
+    limits = (LimitUse(LimitSpec("mail", 2)),)
+    submit(cluster, "newsletter", 100, limits=limits)
+    (running,) = cluster.schedule()
+    cluster.submit("urgent", priority=60, limits=limits)
+    cluster.event(running, "succeeded", 0, 1)
+
+    assert [placement.job_id for placement in cluster.schedule()] == ["urgent"]
+
+
 def test_the_jobs_of_a_program_share_a_process():
     cluster = Cluster()
     cluster.register(slots=2)

@@ -17,7 +17,7 @@ from tiflow.sched.plan.shared_workers import PlannedWorkers, WorkerShare
 from tiflow.sched.state.commands import Place
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Bucket, Group, Job
-from tiflow.sched.state.quota import why_held_back
+from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
 from tiflow.spec.model import Millis
@@ -58,6 +58,9 @@ class LimitedTasks:
         #: by priority and project: a heap of the lines by their heads. The number only breaks ties
         self._heads: dict[QueueKey, list[tuple[Waiting, int, Line]]] = {}
         self._passed: dict[Line, int] = {}
+        #: Buckets of tasks that will get a free slot later in this plan. Calls that join a process are placed
+        #: first, and would otherwise always take this room, even from older tasks and from higher priorities.
+        self._claimed: set[Bucket] = set()
 
     def place(self, queue: QueueKey, quota: int, places_max: int, *, is_joining: bool = False) -> int:
         """Fill up to `quota` slots with tasks of a priority and a project, the oldest first. Return their number."""
@@ -69,9 +72,13 @@ class LimitedTasks:
             if head is None:
                 continue
             if head.tasks == listed:
+                if is_joining and not self._claimed.isdisjoint(line.buckets(head.lane)):
+                    continue
                 count, slots = self._place(head, quota - placed)
                 placed += slots
                 if is_joining and not count:
+                    if self._candidates.fits(self._demand_of(head)) and free_slots(self._state, queue[1]):
+                        self._claimed.update(line.buckets(head.lane))
                     continue
                 if not count and not self._pass_over(head):
                     continue
