@@ -2,11 +2,12 @@ import pytest
 
 from tests.unit.master.test_clients import Clock, pool
 from tests.unit.sched.support import Cluster
-from tiflow.errors import ResourceExhausted
+from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.master.leader import blocked_tasks as waits
 from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.rpc.api import Task
 from tiflow.sched.state.commands import AddGroup, BlockTasks
+from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 
@@ -43,6 +44,19 @@ class World:
 @pytest.fixture
 def world() -> World:
     return World()
+
+
+def test_a_task_cannot_wait_for_a_deferred_call_that_needs_its_own_limit():
+    cluster, known = Cluster(), Waits("here", Clock())
+    cluster.limit(front_jobs_max=2)
+    cluster.register()
+    holder, *_, last = (cluster.submit(id, limits=(LimitUse(LimitSpec("mail", 1)),)) for id in "abcd")
+    cluster.schedule()
+    task = Task(cluster_id="here", job_uid=holder.uid, group="g", index=0, attempt=1)
+    known.record_wait(cluster.state, task, last.uid)
+
+    with pytest.raises(FailedPrecondition, match="which its caller holds"):
+        known.record_wait(cluster.state, task, last.uid)
 
 
 def test_a_task_is_blocked_while_it_waits_for_calls_that_have_not_ended(world: World):

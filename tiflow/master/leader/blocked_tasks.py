@@ -180,7 +180,7 @@ class Waits:
                 wait.idle_s = now_s
             elif now_s >= wait.idle_s + BLOCK_DELAY_S and not block(placement, wait.index):
                 # a job whose tasks have all been placed will end anyway
-                wait.refused = bool(state.queued_groups(wait.job_uid))
+                wait.refused = wait.job_uid in state.deferred or bool(state.queued_groups(wait.job_uid))
         return [
             BlockTasks(id, tuple(sorted(tasks)), id in stalled)
             for id, tasks in sorted(wanted.items())
@@ -194,14 +194,14 @@ def _held_by(state: State, placement: Placement) -> list[Bucket]:
 
 def _check_limits(state: State, wait: _Wait) -> None:
     placement, job = state.placements.get(wait.placement), state.job_of(wait.job_uid)
-    if placement is None or job is None or job.uid == placement.uid or not state.limit_index.queued:
+    if placement is None or job is None or job.uid == placement.uid:
         return
     held = _held_by(state, placement)
     if not held:
         return
-    for name in state.queued_groups(job.uid):
-        if (job.uid, name) in state.limit_index.queued:
-            check_not_held(state, job.spec.project, state.spec_of(state.groups[job.uid, name]), held)
+    for group in state.groups_of(job):
+        if job.uid in state.deferred or (job.uid, group.name) in state.limit_index.queued:
+            check_not_held(state, job.spec.project, state.spec_of(group), held)
 
 
 def _has_unfinished_tasks(state: State, uid: int) -> bool:
