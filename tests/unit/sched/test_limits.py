@@ -261,6 +261,15 @@ def test_workflows_hold_their_limits_while_they_wait_and_one_of_a_deadlock_fails
     assert deadlock_victim(leader.state) is None
 
 
+def test_workflows_that_only_queue_behind_each_other_need_no_search_for_deadlocks(leader: Leader, monkeypatch):
+    for id in "ab":
+        start_workflow(leader, id, "one")
+    leader.run()
+    monkeypatch.setattr("tiflow.sched.plan.deadlocks._awaited_tasks", None)
+
+    assert deadlock_victim(leader.state) is None
+
+
 class Exceeded(AssertionError):
     """The record of a simulation shows that a limit was exceeded."""
 

@@ -27,7 +27,7 @@ def deadlock_victim(state: State) -> CloseGroups | None:
     """Return the command that fails one workflow of a deadlock; None: there is none. O(suspended holders + their
     open steps), and less if no task waits for a limit that a workflow holds."""
     index = state.limit_index
-    if not index.queued:
+    if not _is_contended(state):
         return None
     waits: dict[int, list[_Task]] = {}
     for uid in index.holders:
@@ -47,6 +47,20 @@ def deadlock_victim(state: State) -> CloseGroups | None:
         f"deadlock: it waits for {needed}, which job {bare(state.job_ids[other])} holds, and that job cannot end "
         "before this one; use different limits for workflows and for their steps, or retry this job",
     )
+
+
+def _is_contended(state: State) -> bool:
+    """Whether a step or a child waits for a limit that workflows hold. This is much faster than the search."""
+    index = state.limit_index
+    if not (index.queued and index.holders):
+        return False
+    held = {id for buckets in index.holders.values() for id, _ in buckets}
+    for key in index.queued:
+        if not held.isdisjoint(index.groups[key].ids):
+            job = state.jobs[state.job_ids[key[0]]]
+            if job.parent or (job.spec.durable and key[1] != MASTER_GROUP):
+                return True
+    return False
 
 
 def _stuck_buckets(state: State, stuck_uids: dict[int, list[_Task]]) -> set[Bucket]:
