@@ -124,6 +124,7 @@ class Disasters:
             process.kill()
         for lost in (world.processes, world.sent, world.signals, world.archive, world.model.jobs):
             lost.clear()
+        world.limits.grants_ms.clear()
         world.clock.now += 0.002  # the least that the fencing tokens need
 
     def _start_from(self, snapshot: bytes) -> None:

@@ -8,13 +8,25 @@ from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
 from tiflow.sched.apply import jobs, step_retry, steps, tasks, unarchive
+from tiflow.sched.plan import deadlocks
 from tiflow.sched.state import snapshot
+from tiflow.sched.state.grants import Grants
 
 _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}
 _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
+_LIMITS = {"limits": True}
 PLANTS = {
+    "rate-forgets-grants": Plant(
+        (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
+    ),
+    "limit-not-held": Plant(
+        (Edit(Grants, "held", "usage.held.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
+    ),
+    "deadlock-not-found": Plant(
+        (Edit(deadlocks, "_stuck_buckets", "<= count", "< count"),), changes=_LIMITS, seeds=(0,)
+    ),
     "outcome-replaced": Plant(
         (Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),),
         changes=_KILLS | {"repeat_request": 0.05},

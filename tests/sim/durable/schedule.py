@@ -10,7 +10,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.sim.durable import disasters, programs
+from tests.sim.durable import disasters, limits, programs
 from tests.sim.durable.faults import RATES, Faults
 from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
@@ -47,6 +47,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     rates = {name: changes.get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
     chance = Random(f"disasters {seed}")  # a generator of their own leaves schedules without them unchanged
     has_disasters = not changes and seed % 2
+    has_limits = changes.get("limits", not changes and seed % 5 == 4)
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world:
         operator = disasters.Disasters(world, chance)
@@ -56,8 +57,9 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
             program = programs.draw(rng, rng.randint(3, 12))
             if rng.random() < changes.get("strays", 0.1):
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
+            held = limits.add_limits(rng, program, number) if has_limits else ()
             world.trace("program", *program)
-            world.submit(f"job-{number}", program)
+            world.submit(f"job-{number}", program, held)
         for _ in range(steps // 4 if has_disasters else steps):  # disasters keep jobs from ending early
             for name in rng.choices(list(rates), list(rates.values())) if rng.random() < sum(rates.values()) else ():
                 world.trace("fault", name)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from tests.sim.durable import programs
+from tests.sim.durable.limits import LimitRecord
 from tests.sim.durable.model import Model
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
@@ -31,7 +32,9 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine, Reply
 from tiflow.sched.apply.unarchive import unarchive_commands
-from tiflow.sched.plan.duties import due, due_timers, due_wakes, next_due_ms, recalled
+from tiflow.sched.plan.budget import ScanBudget
+from tiflow.sched.plan.deadlocks import deadlock_victim
+from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms, recalled
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
 from tiflow.sched.state import commands as c
@@ -40,6 +43,7 @@ from tiflow.sched.state.model import Job, Placement, group_spec
 from tiflow.sched.state.room import room_max
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import keys
+from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
 from tiflow.spec.steps import SIGNAL
 
@@ -91,6 +95,7 @@ class World:
         self.rng, self._trace, self.clock = rng, trace, Clock()
         self.machine, self.replica = Machine(), Machine()
         self.model = Model(rng, lambda: self.state, blobs)
+        self.limits = LimitRecord()
         self.calls = {name: StepCalls() for name in EXECUTORS}
         self.sessions: dict[str, Session] = {}
         self.processes: list[Process] = []
@@ -147,8 +152,10 @@ class World:
                 self.model.check_retry(self.state, uid)
         self.model.check_state(self.state)
         self.model.raise_violation()
-        for placement in reply.value if isinstance(command, c.PlaceTasks) else ():
-            self.start_processes(placement)
+        if isinstance(command, c.PlaceTasks):
+            self.limits.check(self.state, reply.value, self.now_ms)
+            for placement in reply.value:
+                self.start_processes(placement)
         self._watchers.notify()
         return reply
 
@@ -187,6 +194,7 @@ class World:
         )
         self.requests = StepRequests(term, self._watchers, self.archive, Waits("", self.loop.time))  # type: ignore[arg-type]
         self._checked = (0, 0)
+        self._scans = ScanBudget()
         self._first_id = keys.first_fence(self.now_ms)  # as in `Placer`
         for name in EXECUTORS:
             self.connect(name)
@@ -210,9 +218,14 @@ class World:
     def _look_for_work(self) -> None:
         state, self._checked = self.state, (self.state.revision, self.now_ms)
         targets = {uid: room_max(state, one) for uid, one in state.executors.items() if one.alive}
-        places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog)
+        places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog, scans=self._scans)
         placing = places and c.PlaceTasks(tuple(places), first_id=self._first_id)
         work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), placing, due_wakes(state)]
+        if victim := deadlock_victim(state):
+            self.model.counts["deadlocks"] += 1
+            work.append(victim)
+        if state.starts:
+            work.append(due_sweep(state, self.now_ms))
         self.proposed.extend((command, None) for command in work if command)
 
     # ---- executors
@@ -251,9 +264,10 @@ class World:
 
     # ---- clients
 
-    def submit(self, id: str, program: list[Any]) -> None:
+    def submit(self, id: str, program: list[Any], limits: tuple[LimitUse, ...] = ()) -> None:
         parent = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
         spec = _with_retry_policy(specs.child(parent, programs.interpret, Arguments([program]), id))
+        spec = replace(spec, groups=(replace(spec.groups[0], limits=limits),))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 
@@ -316,6 +330,7 @@ class World:
                 self.model.require(job.uid not in state.waiting, "a waiting job is queued", job.id)
         self.model.raise_violation()
         times = [step.due_at_ms for _, step in steps if step.due_at_ms] + [next_due_ms(state, self.now_ms)]
+        times.append(self._scans.limits.next_ms())
         waits = [(job, step.spec.name) for job, step in steps if step.spec.kind == SIGNAL]
         if waits and (not any(times) or self.rng.random() < 0.5):
             self.signal(*self.rng.choice(waits))
