@@ -12,7 +12,7 @@ from tests.unit.sched.test_calls import deploy, rebind, submission
 from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.explain import explain
-from tiflow.sched.plan.release import releases
+from tiflow.sched.plan.release import Cursors, releases
 from tiflow.sched.state import sorted_rows
 from tiflow.sched.state.commands import (
     CancelJob,
@@ -21,18 +21,25 @@ from tiflow.sched.state.commands import (
     PauseJob,
     Place,
     PlaceTasks,
+    RecordSteps,
     ReleaseJobs,
     ResumeJob,
     RetryTasks,
     SetBounds,
+    SetLimit,
+    SetProject,
     SubmitJob,
+    SuspendJob,
 )
 from tiflow.sched.state.model import Job, JobState
+from tiflow.sched.state.quota import Level, shortage
 from tiflow.spec.calls import version_of
-from tiflow.spec.limits import LimitSpec, LimitUse, limit_id
+from tiflow.spec.limits import LimitSpec, LimitUse, Rate, limit_id
 from tiflow.spec.model import Command, GroupSpec, JobSpec
+from tiflow.spec.steps import SIGNAL, Need, StepSpec
 
 CALL = GroupSpec("g", Command(("true",)), retry=POLICY)
+MAIL = LimitUse(LimitSpec("mail", 1))
 
 
 @pytest.fixture
@@ -46,8 +53,12 @@ def start(cluster: Cluster, id: str, group: GroupSpec = CALL, token: str = "", *
     return cluster.apply(SubmitJob(JobSpec(id, (group,), **fields), token or f"token of {id}", cluster.now_ms))
 
 
+def call_for(key: str, *shared: LimitUse) -> GroupSpec:
+    return replace(CALL, limits=(*shared, LimitUse(LimitSpec("each", 1, key="customer"), (key,))))
+
+
 def release(cluster: Cluster) -> None:
-    cluster.apply(ReleaseJobs(tuple(filter(None, releases(cluster.state, cluster.now_ms)))))
+    cluster.apply(ReleaseJobs(tuple(filter(None, releases(cluster.state, cluster.now_ms, cluster.now_ms, {})))))
 
 
 def run(cluster: Cluster) -> list[str]:
@@ -156,14 +167,93 @@ def test_delayed_calls_by_name_share_a_template_keep_their_limit_and_follow_a_de
 
 
 def test_calls_behind_one_key_do_not_hold_up_another_key(cluster):
-    def call_for(key: str) -> GroupSpec:
-        return replace(CALL, limits=(LimitUse(LimitSpec("each", 1, key="customer"), (key,)),))
-
     for number in range(5):
         start(cluster, f"j{number}", call_for("busy"))
 
     assert start(cluster, "other", call_for("idle")).uid not in cluster.state.deferred
     assert len(cluster.state.deferred) == 3
+
+
+@pytest.mark.parametrize("delay_ms", [0, 5])
+def test_calls_with_a_key_each_stay_deferred_behind_a_shared_limit_and_run_in_order(cluster, delay_ms):
+    ids = [start(cluster, f"j{number}", call_for(str(number), MAIL), delay_ms=delay_ms).id for number in range(8)]
+    cluster.now_ms += delay_ms
+    release(cluster)
+    release(cluster)
+
+    assert len(cluster.state.deferred) == 6
+    cluster.register()
+    assert run(cluster) == ids
+
+
+def test_calls_behind_many_busy_keys_stay_deferred_and_hold_up_no_other_key(cluster, monkeypatch):
+    monkeypatch.setattr("tiflow.sched.plan.release.OLDEST_KEYS", 1)
+    monkeypatch.setattr("tiflow.sched.plan.release.FURTHER_KEYS", 2)
+    cluster.register(slots=20)
+    for key in "abcdefgh":
+        start(cluster, f"running-{key}", call_for(key))
+        cluster.schedule()
+    for key in "abcdefghz":
+        start(cluster, key, call_for(key), delay_ms=1)
+    cluster.now_ms += 1
+    cursors: Cursors = {}
+    for _ in range(4):
+        found = releases(cluster.state, cluster.now_ms, cluster.now_ms, cursors)
+        cluster.apply(ReleaseJobs(tuple(filter(None, found))))
+
+    assert [placement.job_id for placement in cluster.schedule()] == ["z"]
+    assert len(cluster.state.deferred) == 6
+
+
+def test_a_deferred_call_names_the_limit_that_it_waits_for(cluster):
+    cluster.register()
+    jobs = [start(cluster, f"j{number}", call_for("ada")) for number in range(3)]
+    cluster.schedule()
+
+    (explanation,) = explain(cluster.state, jobs[-1].uid, cluster.now_ms, {"uid-e": 2})
+    assert explanation.reason == "limit each, key 'ada': 1 running, and its concurrency is 1"
+
+
+@pytest.mark.parametrize("limit", [LimitSpec("mail", 2), LimitSpec("other", 1)], ids=["new value", "new limit"])
+def test_queued_calls_stay_deferred_after_a_deploy_that_changes_their_limit(cluster, limit):
+    deploy(cluster, "a", limits=(MAIL,))
+    for number in range(8):
+        cluster.apply(submission(cluster, f"j{number}"))
+    deploy(cluster, "b", limits=(LimitUse(limit),))
+    for _ in range(4):
+        rebind(cluster)
+        release(cluster)
+
+    assert len(cluster.state.deferred) == 6
+
+
+def test_a_deploy_frees_deferred_calls_from_a_paused_limit_that_it_removes(cluster):
+    deploy(cluster, "a", limits=call_for("").limits)
+    cluster.apply(SetLimit("default", "each", paused=True))
+    for number in range(6):
+        cluster.apply(submission(cluster, f"j{number}"))
+    deploy(cluster, "b")
+    rebind(cluster)
+    cluster.register()
+
+    assert len(run(cluster)) == 6
+
+
+def test_released_workflows_leave_room_for_their_steps(cluster):
+    cluster.register()
+    cluster.apply(SetProject("default", memory_bytes_max=200_000))
+    deploy(cluster, "a", durable=True)
+    for number in range(16):
+        cluster.apply(submission(cluster, f"j{number}"))
+    while placements := cluster.schedule():
+        for placement in placements:
+            cluster.apply(RecordSteps(placement.id, begin=(StepSpec(1, SIGNAL, name="go"),)))
+            cluster.apply(SuspendJob(placement.id, 1, 0))
+            cluster.event(placement, "released")
+        release(cluster)
+
+    assert cluster.state.deferred
+    assert not shortage(cluster.state, "default", Need(5_000), Level.ADDED)
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.tier(2)) for seed in range(1, 8))])
@@ -210,6 +300,56 @@ def test_random_commands_keep_the_invariants_and_run_no_job_early_or_twice(clust
     cluster.now_ms += 30
     run(cluster)
     assert cluster.state.job_counts().keys() <= {"succeeded", "failed", "canceled", "paused"}
+
+
+@pytest.mark.tier(2)
+@pytest.mark.parametrize("seed", range(2))
+def test_deferred_calls_with_keys_all_run_through_deploys_and_faults_and_replicas_agree(cluster, seed):
+    random = Random(seed)
+    each = call_for("").limits
+    versions = [(), (MAIL,), each, each, (*each, LimitUse(LimitSpec("rate", rate=Rate(3, 20))))]
+    executor = cluster.register(slots=4)
+    deploy(cluster, "a", limits=each)
+    for step in range(150):
+        cluster.now_ms += 1
+        command = submission(cluster, f"j{step}")
+        call = replace(command.spec.call, keys=((random.choice("aaabcdef"),),))
+        spec = replace(command.spec, call=call, delay_ms=random.choice([0, 0, 9]))
+        if step < 60:
+            cluster.apply(replace(command, spec=spec))
+        id = f"j{random.randint(0, min(step, 59))}"
+        match random.randrange(25):
+            case 0 | 1:
+                number = random.randrange(len(versions))
+                deploy(cluster, str(number), limits=versions[number], calls_per_worker=1 + number % 2)
+            case 2:
+                cluster.machine.restore(b"".join(cluster.machine.snapshot()))
+            case 3:
+                executor = cluster.crash(executor)
+            case 4:
+                cluster.replies(PauseJob(id), ResumeJob(id))
+            case 5:
+                cluster.replies(CancelJob(id), RetryTasks(id, f"r{step}"))
+            case 6 | 7 | 8 | 9:
+                release(cluster)
+                rebind(cluster)
+        cluster.schedule()
+        for placement in list(cluster.state.placements.values()):
+            if random.random() < 0.2:
+                cluster.event(placement, "succeeded")
+    for _ in range(100):
+        cluster.now_ms += 1_000
+        release(cluster)
+        rebind(cluster)
+        cluster.schedule()
+        for placement in list(cluster.state.placements.values()):
+            cluster.event(placement, "succeeded")
+
+    assert cluster.state.job_counts().keys() <= {"succeeded", "canceled"}
+    replica = Cluster().machine
+    for entry in cluster.log:
+        replica.apply(entry)
+    assert replica.digest() == cluster.machine.digest()
 
 
 def test_sorted_rows_behave_like_a_sorted_list(monkeypatch):

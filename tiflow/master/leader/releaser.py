@@ -11,7 +11,7 @@ from tiflow.daemon.eventloop import Wakeup
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Internal, NoSpace
 from tiflow.master.leader.term import Term
-from tiflow.sched.plan.release import RELEASE_MAX, releases
+from tiflow.sched.plan.release import RELEASE_MAX, Cursors, releases
 from tiflow.sched.state.commands import ReleaseJobs
 
 CHECK_S = 0.5  #: longest time between two checks; the wall clock may be corrected meanwhile
@@ -28,6 +28,7 @@ class Releaser:
     def __init__(self, term: Term) -> None:
         self._term = term
         self._wakeup = Wakeup()
+        self._cursors: Cursors = {}
         self._searched_ms = 0  #: the time of the last search; 0: the clock was not trusted
 
     def wake(self) -> None:
@@ -38,27 +39,34 @@ class Releaser:
     async def run(self) -> NoReturn:
         while True:
             began_s = thread_time()
-            if uids := await self._search():
-                await self._release(uids)
+            cursors = self._cursors.copy()
+            if await self._search():
                 continue
             pause_s = PAUSE_FACTOR * (thread_time() - began_s)
             await asyncio.sleep(min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX))
-            await self._wakeup.wait(self._wait_s())
+            if self._cursors.items() <= cursors.items():  # otherwise some keys still wait for their turn
+                await self._wakeup.wait(self._wait_s())
 
-    async def _search(self) -> tuple[int, ...]:
+    async def _search(self) -> bool:
+        """Give each lane one turn, so that a busy lane delays no other. Return whether any job was found."""
         state = self._term.machine.state
         if not state.deferred:
-            return ()
+            return False
         # no delay ends by a clock that the other masters contradict
         self._searched_ms = self._term.proposer.wall_ms() if self._term.clocks.is_trusted() else 0
-        uids = []
-        async with aclosing(in_slices(releases(state, self._searched_ms))) as found:
+        search = releases(state, self._term.proposer.now_ms(), self._searched_ms, self._cursors)
+        uids, has_found = [], False
+        async with aclosing(in_slices(search)) as found:
             async for uid in found:
                 if uid:
                     uids.append(uid)
+                    has_found = True
                 if len(uids) == RELEASE_MAX:
-                    break
-        return tuple(uids)
+                    await self._release(tuple(uids))
+                    uids.clear()
+        if uids:
+            await self._release(tuple(uids))
+        return has_found
 
     async def _release(self, uids: tuple[int, ...]) -> None:
         try:

@@ -9,6 +9,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from tiflow.sched.state.commands import RebindJobs
+from tiflow.sched.state.deferred import lane_of
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.tables import Tables
@@ -92,6 +93,16 @@ def _shared_bytes(group: GroupSpec) -> int:
 def is_outdated(state: Tables, job: Job) -> bool:
     """Whether a job must move to the current version of its app before its tasks are placed."""
     return job.follows_app and calls.name_and_version(job.spec)[1] != _current_id(state, app_key(job.spec))
+
+
+def in_new_lane(state: Tables, job: Job) -> Job | None:
+    """Return a deferred call with the current version of its app if that changes its lane, and otherwise None."""
+    if not is_outdated(state, job):
+        return None
+    rebound = with_spec(job, bound(state, job.spec))
+    if lane_of(rebound) == lane_of(job):
+        return None
+    return rebound
 
 
 def due_rebinds(state: Tables) -> RebindJobs | None:

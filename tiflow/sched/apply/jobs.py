@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.base.values import show
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.apply.calls import bound, with_spec
+from tiflow.sched.apply.calls import bound, in_new_lane, with_spec
 from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_job_fits
 from tiflow.sched.apply.submissions import parse_token, repeated
@@ -197,6 +197,9 @@ def release_jobs(draft: Draft, command: ReleaseJobs) -> None:
     for uid in command.uids:
         job = state.deferred.job(uid)
         if job is None or job.paused or job.start_at_ms > state.wall_ms or uid in draft.released:
+            continue
+        if moved := in_new_lane(state, job):  # the front of that lane may be full
+            draft.jobs[job.id] = moved
             continue
         draft.released.add(uid)
         if job.start_at_ms:  # log time may have fallen behind the wall clock during a long delay

@@ -32,6 +32,7 @@ from tiflow.sched.state.commands import SubmitJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.grants import Grants
+from tiflow.sched.state.limit_index import buckets_of, ids_of
 from tiflow.sched.state.model import APART_MS, Bucket, Executor, Group, Job
 from tiflow.sched.state.quota import Level, shortage, why_held_back, why_stopped
 from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
@@ -291,6 +292,11 @@ def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Contai
         count, full = startable(state, group, Grants(state, now_ms), now_ms)
         if full is not None and not count:
             return _limit_obstacle(state, full, now_ms)
+    if job.uid in state.deferred:
+        spec, grants = state.spec_of(group), Grants(state, now_ms)
+        for bucket in buckets_of(ids_of(job, spec), spec, 0):
+            if not grants.room(bucket):
+                return _limit_obstacle(state, bucket, now_ms)
     if not group.fresh:
         retries = state.retries.get((group.uid, group.name), {})
         wait_ms = min((row.due_at_ms for row in retries.values()), default=0) - now_ms

@@ -303,7 +303,7 @@ def _check_indexes(state: State) -> None:
         fresh.deferred.load_template(template.data)
     for row in state.deferred.rows.values():
         fresh.deferred.load_row(row)
-    for index in ("uids", "written", "order", "lanes"):
+    for index in ("uids", "written", "order", "lanes", "by_keys", "firsts"):
         assert getattr(state.deferred, index) == getattr(fresh.deferred, index), index
     for digest, template in state.deferred.templates.items():
         assert template.jobs == fresh.deferred.templates[digest].jobs > 0, template

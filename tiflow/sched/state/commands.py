@@ -243,7 +243,7 @@ class ExpireJob(Record, frozen=True, tag=11):
 
 class ReleaseJobs(Record, frozen=True, tag=120):
     """Let the planner see deferred jobs. Idempotent: a job is ignored unless it is deferred, and is not paused, and
-    its delay is over by the wall clock."""
+    its delay is over by the wall clock. A call whose lane a deploy has changed only moves to its new lane."""
 
     uids: tuple[int, ...]
 

@@ -8,6 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import islice, takewhile
+from math import ceil
 from operator import itemgetter
 from typing import Any, TypeVar
 
@@ -23,13 +24,16 @@ from tiflow.sched.state.deferred import (
     Template,
     app_version_of,
     is_single_call,
+    keyed_buckets,
     lane_of,
 )
 from tiflow.sched.state.draft import AttemptEvent, Draft
+from tiflow.sched.state.grants import Grants
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     App,
     AttemptLog,
+    Bucket,
     Deleted,
     Executor,
     Failures,
@@ -173,8 +177,21 @@ class State(Tables):
         if not is_single_call(job) or any(one and job.uid in one.runs for one in draft.schedules.values()):
             return False
         lane = lane_of(job)
-        is_full = len(self.fronts.get(lane, ())) >= self.bounds.front_jobs_max
-        return is_full or any(self.deferred.due_in(lane, self.wall_ms))
+        is_full = sum(map(len, self.fronts.get(lane, {}).values())) >= self.bounds.front_jobs_max
+        if not is_full and not any(self.deferred.due_in(lane, self.wall_ms)):
+            return False
+        return not self._may_overtake(job, lane)
+
+    def _may_overtake(self, job: Job, lane: int) -> bool:
+        """Whether a new call has an idle key, while most calls of its lane wait for other keys. Such calls take only
+        a quarter of the front, so they cannot keep the leader from releasing older calls."""
+        buckets, front = keyed_buckets(job), self.fronts.get(lane, {})
+        grants = Grants(self, self.now_ms)
+        if not buckets or buckets in front or not grants.room_in_all(buckets):
+            return False
+        most = ceil(self.bounds.front_jobs_max / 4)
+        ready_keys = list(islice(filter(grants.room_in_all, front), most + 1))
+        return len(ready_keys) <= most and not any(self.deferred.due_like(job, lane, self.wall_ms))
 
     def _index_deferred(self, uid: int, row: Row, template: Template, size_bytes: int, *, sign: int) -> None:
         """Add (1) or remove (-1) a deferred job in the indexes that have all jobs."""
@@ -208,10 +225,13 @@ class State(Tables):
             return
         self._index_unfinished(job.uid, job.spec.project, job.spec.unique, _deadlines(job), sign)
         if job.uid in self.lanes:
-            _remove(self.fronts, self.lanes.pop(job.uid), job.uid)
+            lane = self.lanes.pop(job.uid)
+            _remove(self.fronts[lane], keyed_buckets(job), job.uid)
+            if not self.fronts[lane]:
+                del self.fronts[lane]
         if sign > 0 and not (job.started_at_ms or job.paused or job.closed) and is_single_call(job):
             lane = self.lanes[job.uid] = lane_of(job)
-            self.fronts.setdefault(lane, {})[job.uid] = None
+            self.fronts.setdefault(lane, {}).setdefault(keyed_buckets(job), {})[job.uid] = None
 
     # ---- the other tables
 
@@ -802,7 +822,7 @@ AFTER_WRITE: dict[str, Callable[[State, Any, Any], None]] = {
     "attempt_logs": State._count_attempt_log,
 }
 
-_Key = TypeVar("_Key", int, str, tuple[str, str], GroupKey)
+_Key = TypeVar("_Key", int, str, tuple[str, str], GroupKey, tuple[Bucket, ...])
 _Id = TypeVar("_Id")
 
 

@@ -3,6 +3,7 @@
 A job is *deferred* while it waits for its `delay`, or if it is a single call and many similar calls are ahead of it.
 The planner does not see it. It waits in a *lane* with the jobs that need the same executors and limits, until the
 leader releases it (`plan.release`). The released calls of a lane that have not started are the *front* of that lane.
+Calls with different keys of limits share a lane, but a call whose key has no room is passed over.
 
 A deferred job takes one encoded row instead of a dozen objects. What it has in common with other calls of its
 function is stored once, as a *template*. Readers need not know any of this, because the tables of the state decode a
@@ -11,12 +12,13 @@ deferred job when it is looked up (`WithDeferred`). Only iteration over these ta
 
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
-from typing import Any, TypeVar
+from itertools import islice
+from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.sched.state.model import Group, Job, JobEvents, new_groups
+from tiflow.sched.state.model import Bucket, Group, Job, JobEvents, new_groups
 from tiflow.sched.state.sorted_rows import SortedRows
 from tiflow.spec.apps import deployed_work
 from tiflow.spec.limits import limit_id
@@ -29,6 +31,7 @@ _END = 1 << 63  #: greater than any time or revision
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
+_Change: TypeAlias = Callable[..., None]  #: `SortedRows.add` or `SortedRows.remove`
 
 
 class Row(Struct, frozen=True, gc=False, array_like=True):
@@ -101,10 +104,11 @@ def app_version_of(job: Job) -> tuple[str, str] | None:
 
 
 def lane_of(job: Job) -> int:
-    """Return the lane of a job. If one call of a lane cannot be placed, no other call of that lane can be.
+    """Return the lane of a job. If one call of a lane cannot be placed although its `keyed_buckets` have room, no
+    other call of that lane can be.
 
-    Each function and each key of a limit has its own lanes, so that a million calls do not delay other calls. So do
-    delayed jobs, because they are ordered by the wall clock, and the others must not depend on it.
+    Each function has its own lanes, so that a million calls do not delay other calls. So do delayed jobs, because
+    they are ordered by the wall clock, and the others must not depend on it.
     """
     spec, group = job.spec, job.spec.groups[0]
     name = ""
@@ -112,9 +116,17 @@ def lane_of(job: Job) -> int:
         name = group.work.deployed or group.work.function
     elif type(group.work) is Command:
         name = group.work.argv[0]
-    needs = group.selectors, group.resources, group.secrets, group.limits
-    data = _encode((spec.project, spec.priority, name, needs, is_single_call(job), job.start_at_ms > 0))
-    return int.from_bytes(blake2b(data, digest_size=8).digest()) >> 1
+    limits = [(use.limit.name, use.limit.key) for use in group.limits]
+    needs = group.selectors, group.resources, group.secrets, limits, group.calls_per_worker
+    return _hash((spec.project, spec.priority, name, needs, is_single_call(job), job.start_at_ms > 0))
+
+
+def keyed_buckets(job: Job) -> tuple[Bucket, ...]:
+    """Return the buckets in which a single call can differ from the other calls of its lane."""
+    uses = job.spec.groups[0].limits
+    if not uses or not is_single_call(job):
+        return ()
+    return tuple([(limit_id(job.spec.project, use.limit.name), use.keys[0]) for use in uses if use.keys])
 
 
 class DeferredJobs:
@@ -127,6 +139,9 @@ class DeferredJobs:
         self.written = SortedRows(2)  #: (mod_revision, uid)
         self.order = SortedRows(3)  #: (lane, start_at_ms, uid) of the jobs that are not paused
         self.lanes = SortedRows(2)  #: (start_at_ms of its first job, lane)
+        # Only the jobs of `order` that have keys are in the next two indexes.
+        self.by_keys = SortedRows(3)  #: (hash of the lane and the keys, start_at_ms, uid)
+        self.firsts = SortedRows(3)  #: (lane, start_at_ms, uid) of the first job with each combination of keys
         self._decoded: tuple[bytes, Deferred] | None = None  #: a reader mostly asks for several records of one job
 
     def __len__(self) -> int:
@@ -197,6 +212,21 @@ class DeferredJobs:
         """Yield the uids of the jobs of a lane that are due, the longest waiting first."""
         return (uid for _, _, uid in self.order.between((lane,), (lane, wall_ms + 1)))
 
+    def due_like(self, job: Job, lane: int, wall_ms: Millis) -> Iterator[int]:
+        """Like `due_in`, but only for the jobs that have the same keys as this job."""
+        limit_keys = _limit_keys(job)
+        if not any(limit_keys):
+            return self.due_in(lane, wall_ms)
+        keys = _hash((lane, limit_keys))
+        return (uid for _, _, uid in self.by_keys.between((keys,), (keys, wall_ms + 1)))
+
+    def due_firsts(self, lane: int, wall_ms: Millis, start: tuple[Millis, int]) -> Iterator[Job]:
+        """Yield the first due job of a lane for each combination of keys, from (start_at_ms, uid) on."""
+        rows = self.firsts.between((lane, *start), (lane, wall_ms + 1))
+        if self.firsts.first_of(lane) is None:  # the lane has no keys
+            rows = islice(self.order.between((lane, *start), (lane, wall_ms + 1)), 1)
+        return filter(None, (self.job(uid) for _, _, uid in rows))
+
     def due_counts(self, wall_ms: Millis) -> Iterator[tuple[Job, int]]:
         """Yield the first job of each lane that is due, and how many jobs of that lane are due."""
         for lane in self.due_lanes(wall_ms):
@@ -233,7 +263,7 @@ class DeferredJobs:
         del self.uids[row.id]
         self.written.remove(row.mod_revision, uid)
         if not template.is_paused:
-            self._change_order(self.order.remove, row)
+            self._change_order(SortedRows.remove, row)
         return row, template, size_bytes
 
     def load_template(self, data: bytes) -> None:
@@ -258,20 +288,17 @@ class DeferredJobs:
         self.uids[row.id] = row.uid
         self.written.add(row.mod_revision, row.uid)
         if not template.is_paused:
-            self._change_order(self.order.add, row)
+            self._change_order(SortedRows.add, row)
         return template
 
-    def _change_order(self, change: Callable[..., None], row: Row) -> None:
-        """Add a job to its lane or remove it, and update the time of the lane."""
-        lane = row.lane
-        before = self.order.first_of(lane)
-        change(lane, row.start_at_ms, row.uid)
-        if before is not None and before < (lane, row.start_at_ms, row.uid):
-            return  # the first job is the same
-        if before is not None:
-            self.lanes.remove(before[1], lane)
-        if (after := self.order.first_of(lane)) is not None:
-            self.lanes.add(after[1], lane)
+    def _change_order(self, change: _Change, row: Row) -> None:
+        """Add a job to its lane or remove it, and update the indexes of the first jobs."""
+        for update, (_, start_at_ms, _) in _change_queue(self.order, change, row.lane, row):
+            update(self.lanes, start_at_ms, row.lane)
+        if any(row.limit_keys):
+            keys = _hash((row.lane, row.limit_keys))
+            for update, (_, start_at_ms, uid) in _change_queue(self.by_keys, change, keys, row):
+                update(self.firsts, row.lane, start_at_ms, uid)
 
 
 class WithDeferred(dict[_Key, _Value]):
@@ -296,6 +323,29 @@ class WithDeferred(dict[_Key, _Value]):
         if found is None:
             found = self._find(key)
         return default if found is None else found
+
+
+def _change_queue(queues: SortedRows, change: _Change, queue: int, row: Row) -> list[tuple[_Change, tuple[int, ...]]]:
+    """Add a job to a queue or remove it. Return the changes that an index of the first jobs of the queues needs."""
+    entry = queue, row.start_at_ms, row.uid
+    before = queues.first_of(queue)
+    change(queues, *entry)
+    if before is None:
+        return [(SortedRows.add, entry)]
+    if before < entry:
+        return []
+    after = queues.first_of(queue)
+    if after is None:
+        return [(SortedRows.remove, before)]
+    return [(SortedRows.remove, before), (SortedRows.add, after)]
+
+
+def _limit_keys(job: Job) -> tuple[tuple[str, ...], ...]:
+    return tuple([use.keys for use in job.spec.groups[0].limits])
+
+
+def _hash(value: object) -> int:
+    return int.from_bytes(blake2b(_encode(value), digest_size=8).digest()) >> 1
 
 
 def _digest(template: bytes) -> bytes:
@@ -353,7 +403,7 @@ def _row_of(records: Deferred, template: bytes) -> Row:
         unique=spec.unique,
         labels=spec.labels,
         items=spec.groups[0].items,
-        limit_keys=tuple(use.keys for use in spec.groups[0].limits),
+        limit_keys=_limit_keys(job),
         argument_keys=spec.call.keys if spec.call else (),
         lane=lane_of(job),
         tasks=sum(group.queued for group in groups),

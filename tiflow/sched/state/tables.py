@@ -20,6 +20,7 @@ from tiflow.sched.state.limit_index import LimitIndex
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
+    Bucket,
     Deleted,
     Ended,
     Executor,
@@ -273,7 +274,8 @@ class Tables(StateSchema):
         #: by job uid, in order of creation
         self.group_names: dict[int, dict[str, None]] = WithDeferred(self.deferred.group_names)
         self.unique: dict[str, dict[str, int]] = {}  #: by project and `JobSpec.unique`: uid of the unfinished job
-        self.fronts: dict[int, dict[int, None]] = {}  #: by lane: uids of the calls that wait for their first attempt
+        #: by lane and `keyed_buckets`: uids of the calls that wait for their first attempt; in any order
+        self.fronts: dict[int, dict[tuple[Bucket, ...], dict[int, None]]] = {}
         self.lanes: dict[int, int] = {}  #: the lane of each of these calls
         #: the number of active jobs that call functions of an app, by the key of the app and by `Program.id`
         self.app_jobs: dict[str, dict[str, int]] = {}
