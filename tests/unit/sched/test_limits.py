@@ -15,6 +15,7 @@ from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.deadlocks import deadlock_victim
 from tiflow.sched.plan.duties import due_sweep
 from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.limit_queues import WARM_WAIT_MS
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.plan.scaling import Demands
 from tiflow.sched.state.commands import (
@@ -158,6 +159,26 @@ def test_calls_that_run_one_at_a_time_return_to_their_executor(leader: Leader):
     leader.event(first, "succeeded")
 
     assert [row.executor for row in leader.run()] == [first.executor]
+
+
+@pytest.mark.parametrize("becomes_free", [True, False])
+def test_such_a_call_waits_briefly_if_its_executor_is_busy(leader: Leader, becomes_free: bool):
+    group = GroupSpec("g", Python("m:f"), limits=(use(concurrency=1),))
+    leader.apply(SubmitJob(JobSpec("first", (group,)), "first", leader.now_ms))
+    (first,) = leader.run()
+    leader.event(first, "succeeded")
+    leader.submit("other", count=8)
+    (other,) = leader.run()
+    leader.register("idle")
+    leader.apply(SubmitJob(JobSpec("second", (group,)), "second", leader.now_ms))
+    assert not leader.run()
+
+    if becomes_free:
+        leader.event(other, "succeeded")
+    else:
+        leader.now_ms += WARM_WAIT_MS
+    (second,) = leader.run()
+    assert (second.executor == first.executor) == becomes_free
 
 
 def test_only_tasks_that_may_start_ask_for_executors(leader: Leader):

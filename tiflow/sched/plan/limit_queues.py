@@ -31,6 +31,7 @@ STEPS_MAX = 1_000  #: ranges of tasks that one plan sorts in, drops or parks: ab
 SLICE_TASKS = 500  #: tasks of a group whose keys are read in one go
 STALE_MAX = 1_000  #: stale ranges, beyond the number of waiting tasks, after which the cache is built again
 WARM_MAX = 10_000
+WARM_WAIT_MS = 2_000  #: time for which a call waits for its warm executor while another executor has a free slot
 
 _Keys: TypeAlias = tuple[str, ...]  #: one for each limit of a line that has keys
 
@@ -91,6 +92,7 @@ class LimitQueues:
 
     def __init__(self, steps_max: int = STEPS_MAX) -> None:
         self.warm: dict[Bucket, str] = {}
+        self._warm_until_ms: dict[Bucket, Millis] = {}  #: for the buckets whose next call waits for that executor
         self._state = State()
         self._now_ms = 0
         self.grants = Grants(self._state, 0)
@@ -181,9 +183,16 @@ class LimitQueues:
 
     def remember_executor(self, bucket: Bucket, executor: str) -> None:
         self.warm.pop(bucket, None)
+        self._warm_until_ms.pop(bucket, None)
         self.warm[bucket] = executor
         if len(self.warm) > WARM_MAX:
-            del self.warm[next(iter(self.warm))]
+            oldest = next(iter(self.warm))
+            del self.warm[oldest]
+            self._warm_until_ms.pop(oldest, None)
+
+    def waits_for_warm(self, bucket: Bucket) -> bool:
+        """Return whether the next call of a bucket may still wait for its warm executor. Asking begins the wait."""
+        return self._now_ms < self._warm_until_ms.setdefault(bucket, self._now_ms + WARM_WAIT_MS)
 
     # ---- following the state
 

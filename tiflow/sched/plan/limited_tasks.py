@@ -20,7 +20,7 @@ from tiflow.sched.state.model import Bucket, Group, Job
 from tiflow.sched.state.quota import free_slots, why_held_back
 from tiflow.sched.state.shared_workers import sharing_key
 from tiflow.sched.state.tables import GroupKey, QueueKey
-from tiflow.spec.model import Millis
+from tiflow.spec.model import Millis, Python
 
 LINES_MAX = 100  #: lines of one priority and project that a plan looks at; the next plan continues with others
 PASSED_MAX = 32  #: ranges of tasks per line that a plan passes over, because of a reason that is their own
@@ -172,13 +172,25 @@ class LimitedTasks:
         elif attachments := self._state.spec_of(group).attachments:
             indexes = range(head.tasks.start, head.tasks.start + count)
             found = preferences(self._holders, job.spec.project, attachments, [indexes])
-        if found:
+        if serial is not None and self._needs_warm_executor(serial, group, demand):
+            shares = self._candidates.allocate_among([warm[serial]], demand, count)
+        elif found:
             shares = allocate_near(self._candidates, demand, count, found)
         else:
             shares = self._candidates.allocate(demand, count)
         if shares and serial is not None:
             self._queues.remember_executor(serial, shares[0][0].uid)
         return shares
+
+    def _needs_warm_executor(self, bucket: Bucket, group: Group, demand: Demand) -> bool:
+        """Whether a call should rather wait than load its model on a second executor. Calls with keys never wait,
+        because their function runs in many processes anyway."""
+        executor, constraint = self._queues.warm.get(bucket), demand.constraint
+        if bucket[1] or executor in demand.avoided or type(self._state.spec_of(group).work) is not Python:
+            return False
+        if executor not in self._candidates.suitable(constraint.selectors, constraint.needs):
+            return False
+        return self._queues.waits_for_warm(bucket)
 
     def _serial_bucket(self, buckets: list[Bucket]) -> Bucket | None:
         for bucket in buckets:
