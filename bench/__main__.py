@@ -4,7 +4,8 @@ import os
 import sys
 
 BENCHMARKS = {
-    "speed": "latency and throughput of a cluster; --against COMMIT compares two versions",
+    "peers": "latency, throughput, CPU time and recovery, compared with Celery, Ray, Restate and others",
+    "warm": "the first call of an app after five idle minutes, compared with Celery",
     "failover": "how long a killed leader or executor delays tasks",
     "executors": "recovery from faults of executors, and memory over 100,000 tasks (needs root)",
     "framework": "recovery of long-running jobs after faults",
@@ -15,11 +16,9 @@ BENCHMARKS = {
     "access": "the cost of authentication and authorization per call",
     "web": "the REST API, metrics, event streams and the dashboard",
     "cli": "the CPU time of each command",
-    "pool": "pools compared with other executors of concurrent.futures",
     "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
-    "durable": "workflows: latency, steps per second, CPU time and memory",
+    "durable": "workflows: steps per second, replays, and the memory of waiting workflows",
     "async_calls": "10,000 async calls that share four worker processes",
-    "peers": "tiflow compared with Gearman, Ray, Dask, Celery and Dramatiq",
     "replicate": "the job type replicate compared with mysqldump, and changes per second",
 }
 #: the benchmarks that are not in this directory

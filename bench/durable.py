@@ -1,6 +1,6 @@
 """Measures workflows on three masters and one executor against their goals.
 
-`python -m bench.durable [latency] [steps] [replay] [waiting]`; MASTERS=1 has faster commits.
+`python -m bench.durable [steps] [replay] [waiting]`; MASTERS=1 has faster commits.
 """
 
 import os
@@ -13,7 +13,7 @@ from pathlib import Path
 
 import tiflow
 from bench.processes import cpu_s, tree
-from tests.support.calls import start, steps_of
+from tests.support.calls import steps_of
 from tests.support.cluster import Cluster, eventually
 
 MASTERS, SLOTS = int(os.environ.get("MASTERS", "3")), 16
@@ -60,15 +60,6 @@ def median_ms(action: Callable[[], object], rounds: int = 200) -> float:
     return 1e3 * statistics.median(times)
 
 
-def latency(cluster: Cluster, client: tiflow.Client) -> None:
-    job = waiter.start(0)
-    print(f"a commit, as a client sees it: {median_ms(lambda: job.signal('other')):.1f} ms")
-    job.cancel()
-    print(f"a plain job of one task: {median_ms(lambda: start(client, add, 1, 2).result()):.1f} ms")
-    print(f"a job of no steps: {median_ms(lambda: in_a_row.start(0).result()):.1f} ms")
-    print(f"a job of three steps: {median_ms(lambda: in_a_row.start(3).result()):.1f} ms (goal: 15)")
-
-
 def run(function: tiflow.Workflow, steps: int) -> int:
     return function.start(steps).result()
 
@@ -112,7 +103,7 @@ def waiting(cluster: Cluster, client: tiflow.Client) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (latency, steps, replay, waiting)}
+    parts = {part.__name__: part for part in (steps, replay, waiting)}
     for name in sys.argv[1:] or parts:
         # with a variable, the processes are not forked from this one, so they have their own memory
         with Cluster(MASTERS, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.connect(cluster.master_addrs) as it:

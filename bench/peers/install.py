@@ -1,6 +1,7 @@
 """Installs the peers below .tools/peers. Needs no root and starts no service."""
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 TOOLS = REPOSITORY / ".tools" / "peers"
 REQUIREMENTS = Path(__file__).with_name("requirements")
 COMMAND_S_MAX = 600
+POSTGRES_PROGRAMS = "usr/lib/postgresql/*/bin"  #: Debian keeps them outside of PATH
 
 
 class InstallError(Exception):
@@ -41,10 +43,29 @@ def debian_package(name: str) -> dict[str, str]:
         shutil.rmtree(directory / "apt")
         stamp.touch()
     libraries = [*root.glob("usr/lib/*-linux-*"), *root.glob("lib/*-linux-*")]
+    postgres = [*root.glob(POSTGRES_PROGRAMS), *Path("/").glob(POSTGRES_PROGRAMS)]
+    programs = [root / "usr/bin", root / "usr/sbin", *postgres, os.environ["PATH"], "/usr/sbin"]
     return {
-        "PATH": f"{root}/usr/bin:{root}/usr/sbin:{os.environ['PATH']}:/usr/sbin",
+        "PATH": ":".join(map(str, programs)),
         "LD_LIBRARY_PATH": ":".join(map(str, libraries)),
     }
+
+
+def npm_package(template: str) -> dict[str, str]:
+    """Unpack a package of native programs. Return the variables to run them."""
+    architecture = "arm64" if platform.machine() == "aarch64" else "x64"
+    name = template.format(architecture=architecture)
+    directory = TOOLS / name.rpartition("/")[2]
+    stamp = directory / "installed"
+    if not stamp.exists():
+        print(f"installing {name}", file=sys.stderr)
+        directory.mkdir(parents=True, exist_ok=True)
+        _run("npm", "pack", "--pack-destination", directory, name)
+        (archive,) = directory.glob("*.tgz")
+        _run("tar", "-xf", archive, "-C", directory)
+        archive.unlink()
+        stamp.touch()
+    return {"PATH": f"{directory}/package/bin:{os.environ['PATH']}"}
 
 
 def _download(name: str, cache: Path) -> list[Path]:

@@ -1,64 +1,54 @@
-"""The measurements, the same for all systems. Each returns figures by the keys of `report.COLUMNS`."""
+"""The measurements, the same for all systems. Each returns figures by the keys of `report.ROWS`."""
 
+import math
 import os
 import statistics
-import tempfile
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from bench import processes
-from bench.peers.system import START_S_MAX, WORKERS, Client, System, wait_until
+from bench.peers.system import START_S_MAX, WORKERS, Client, Gate, System, wait_for_start, wait_until
 from bench.peers.task import Item
 
 Figures = dict[str, float | str]  #: a string says why there is no number
 
 CLIENTS = 10
-MEASURE_S = 1.5
-IDLE_S = 2.0
+CALLERS = (1, 10, 100, 1_000)
+MAP_TASKS = 20_000
+COMMANDS = 500
+STEPS = 3
+MANY_STEPS = 100
+MEASURE_S = 2.0
+WARM_UP_S = 0.3
+WARM_UP_TASKS = 200
+IDLE_S = 3.0
 SETTLE_S = 0.5
-WARM_UP_TASKS = 300
-BATCH_MIN, BATCH_MAX = 1_000, 10_000
 RECOVERY_S_MAX = 8
-TOO_LATE = f"not within {RECOVERY_S_MAX} s"
+TOO_LATE = f"over {RECOVERY_S_MAX}"
 
 
-class Gate:
-    """An item whose tasks keep running until the gate is opened."""
+class Load(NamedTuple):
+    """The rate of an operation, and the CPU time of each."""
 
-    def __init__(self) -> None:
-        self.item = tempfile.mkdtemp(dir=os.getcwd())
-
-    def pids(self) -> list[int]:
-        """Return the processes in which a task has started."""
-        return [int(path.stem) for path in Path(self.item).glob("*.pid")]
-
-    def open(self) -> None:
-        Path(self.item, "go").touch()
+    per_s: float
+    cpu_ms: float
+    leader_cpu_ms: float
 
 
-def run(client: Client, items: Sequence[Item]) -> float:
-    """Run tasks and check their results. Return the seconds it took."""
-    began_s = time.perf_counter()
-    results = client.fetch(client.submit(items))
-    took_s = time.perf_counter() - began_s
-    assert results == list(items), "wrong results"
-    return took_s
+def run(client: Client, items: Sequence[Item] = (1,)) -> None:
+    assert client.fetch(client.submit(items)) == list(items), "wrong results"
 
 
-def wait_for_workers(client: Client) -> None:
-    """Submit blocking tasks until each worker runs one. A worker that starts early may prefetch several."""
-    gate, handles, deadline = Gate(), [], time.monotonic() + START_S_MAX
-    while len(gate.pids()) < WORKERS:
-        assert time.monotonic() < deadline, f"the workers did not start within {START_S_MAX} s"
-        handles.append(client.submit([gate.item]))
-        wait_until(lambda: len(gate.pids()) >= WORKERS, 0.1)
-    gate.open()
-    for handle in handles:
-        client.fetch(handle)
+def run_workflow(client: Client, steps: int = STEPS) -> None:
+    assert client.run_workflow(steps) == steps, "wrong result"
 
 
 def idle(system: System, client: Client) -> Figures:
@@ -70,51 +60,82 @@ def idle(system: System, client: Client) -> Figures:
     return {"idle_cpu_percent": used_s / IDLE_S * 100, "idle_mib": processes.memory_mib(pids)}
 
 
-def throughput(system: System, client: Client) -> Figures:
-    rate = WARM_UP_TASKS / run(client, range(WARM_UP_TASKS))
-    batch = min(max(int(rate * MEASURE_S), BATCH_MIN), BATCH_MAX)
-    tasks, took_s, before_s = 0, 0.0, processes.cpu_s(processes.tree(os.getpid()))
-    while took_s < MEASURE_S / 2:
-        took_s += run(client, range(batch))
-        tasks += batch
-    time.sleep(SETTLE_S / 2)  # work that a system defers until after the last result counts, too
-    used_s = processes.cpu_s(processes.tree(os.getpid())) - before_s
-    return {"tasks_per_s": tasks / took_s, "cpu_ms_per_task": used_s / tasks * 1_000}
+def one_call(system: System, client: Client) -> Figures:
+    latency_ms, load = _one_by_one(system, partial(run, client))
+    return {"call_ms": latency_ms, "call_cpu_ms": load.cpu_ms, "call_leader_ms": load.leader_cpu_ms}
 
 
-def latency(system: System, client: Client) -> Figures:
-    return {"latency_ms": statistics.median(_one_by_one(client, MEASURE_S / 2)) * 1_000}
+def threads(system: System, client: Client) -> Figures:
+    load = _concurrently(system, CLIENTS, run)
+    return {"threads_per_s": load.per_s, "threads_leader_ms": load.leader_cpu_ms}
 
 
-def small_jobs(system: System, client: Client) -> Figures:
-    start = threading.Barrier(CLIENTS, timeout=START_S_MAX)
-
-    def one_client(_: int) -> list[float]:
-        own = system.connect()
-        run(own, [0])
-        start.wait()
-        return _one_by_one(own, MEASURE_S)
-
-    with ThreadPoolExecutor(CLIENTS) as threads:
-        times = list(threads.map(one_client, range(CLIENTS)))
-    return {"small_jobs_per_s": sum(map(len, times)) / max(map(sum, times))}
+def callers(system: System, client: Client) -> Figures:
+    return {f"callers_{count}_per_s": _concurrently(system, count, run).per_s for count in CALLERS}
 
 
-def killed_worker(system: System, client: Client) -> Figures:
-    gate = Gate()
-    handle = client.submit([gate.item])
-    assert wait_until(gate.pids, START_S_MAX), "the task did not start"
-    time.sleep(SETTLE_S / 2)  # until the scheduler knows of the start
-    killed_s = time.perf_counter()
-    system.kill_worker(gate.pids()[0])
-    restarted = wait_until(lambda: len(gate.pids()) > 1, RECOVERY_S_MAX)
-    took_s = time.perf_counter() - killed_s
-    gate.open()
-    if restarted:
-        assert client.fetch(handle) == [gate.item], "wrong result"
-    system.replace_workers()
-    wait_for_workers(client)
-    return {"worker_killed_s": took_s if restarted else TOO_LATE}
+def submit_loop(system: System, client: Client) -> Figures:
+    load = _in_batches(system, lambda count: run(client, range(count)))
+    return {"loop_per_s": load.per_s, "loop_leader_ms": load.leader_cpu_ms}
+
+
+def large_map(system: System, client: Client) -> Figures:
+    def run_map(count: int) -> None:
+        assert client.fetch(client.map(range(count))) == list(range(count)), "wrong results"
+
+    run_map(WARM_UP_TASKS)
+    load = _measure(system, lambda: MAP_TASKS * len(_repeat(partial(run_map, MAP_TASKS), MEASURE_S / 2)))
+    return {"map_per_s": load.per_s, "map_leader_ms": load.leader_cpu_ms}
+
+
+def start(system: System, client: Client) -> Figures:
+    system.deploy()
+    tally = Path("tally").absolute()
+    tally.touch()
+    adapter = f"{type(system).__module__}:{type(system).__name__}"
+    argv = [sys.executable, "-m", "bench.peers.starter", adapter, system.address, tally]
+    starters = [subprocess.Popen(argv, stdin=subprocess.PIPE, text=True) for _ in range(CLIENTS)]
+
+    def start_and_wait(count: int) -> None:
+        expected = tally.stat().st_size + count
+        for starter in starters:
+            print(count // CLIENTS, file=starter.stdin, flush=True)
+        wait_until(lambda: tally.stat().st_size >= expected, START_S_MAX, every_s=0.01)
+        assert tally.stat().st_size == expected, f"{tally.stat().st_size} tasks ran instead of {expected}"
+
+    load = _in_batches(system, start_and_wait)
+    for starter in starters:
+        starter.kill()
+        starter.wait()
+    return {"start_per_s": load.per_s, "start_cpu_ms": load.cpu_ms, "start_leader_ms": load.leader_cpu_ms}
+
+
+def workflow(system: System, client: Client) -> Figures:
+    load = _concurrently(system, CLIENTS, run_workflow)
+    latency_ms, _ = _one_by_one(system, partial(run_workflow, client))
+    return {"workflow_ms": latency_ms, "workflows_per_s": load.per_s, "workflow_leader_ms": load.leader_cpu_ms}
+
+
+def steps(system: System, client: Client) -> Figures:
+    load = _concurrently(system, WORKERS, partial(run_workflow, steps=MANY_STEPS))
+    return {"step_leader_ms": load.leader_cpu_ms / MANY_STEPS}
+
+
+def command(system: System, client: Client) -> Figures:
+    def run_commands() -> int:
+        client.run_commands(["true"], COMMANDS)
+        return COMMANDS
+
+    client.run_commands(["true"], CLIENTS)
+    return {"command_cpu_ms": _measure(system, run_commands).cpu_ms}
+
+
+def killed_process(system: System, client: Client) -> Figures:
+    return {"process_killed_s": _restart_s(system, client, lambda pid: processes.kill([pid]))}
+
+
+def killed_node(system: System, client: Client) -> Figures:
+    return {"node_killed_s": _restart_s(system, client, system.kill_node)}
 
 
 def killed_scheduler(system: System, client: Client) -> Figures:
@@ -148,12 +169,101 @@ def killed_scheduler(system: System, client: Client) -> Figures:
     }
 
 
-def _one_by_one(client: Client, duration_s: float) -> list[float]:
+def _measure(system: System, action: Callable[[], int]) -> Load:
+    """Measure an action that returns the number of its operations."""
+    time.sleep(SETTLE_S / 2)
+    leader = system.leader_pids()
+    leader_before_s = processes.cpu_s(leader)
+    before_s = processes.cpu_s(processes.tree(os.getpid()))
+    began_s = time.perf_counter()
+    count = action()
+    took_s = time.perf_counter() - began_s
+    time.sleep(SETTLE_S / 2)  # work that a system defers until after the last result counts, too
+    used_s = processes.cpu_s(processes.tree(os.getpid())) - before_s
+    leader_used_s = processes.cpu_s(leader) - leader_before_s
+    assert system.leader_pids()[:1] == leader[:1], "the leader changed during the measurement"
+    return Load(count / took_s, used_s / count * 1_000, leader_used_s / count * 1_000)
+
+
+def _repeat(action: Callable[[], object], duration_s: float) -> list[float]:
+    """Run an action until the time is over, but at least once. Return the seconds of each run."""
     times: list[float] = []
-    deadline = time.monotonic() + duration_s
-    while time.monotonic() < deadline or len(times) < 5:
-        times.append(run(client, [len(times)]))
+    deadline = time.perf_counter() + duration_s
+    while not times or time.perf_counter() < deadline:
+        began_s = time.perf_counter()
+        action()
+        times.append(time.perf_counter() - began_s)
     return times
+
+
+def _one_by_one(system: System, action: Callable[[], object]) -> tuple[float, Load]:
+    """Return the median latency of an action in milliseconds, and its load."""
+    times: list[float] = []
+
+    def repeat() -> int:
+        times.extend(_repeat(action, MEASURE_S / 2))
+        return len(times)
+
+    _repeat(action, WARM_UP_S)
+    load = _measure(system, repeat)
+    return statistics.median(times) * 1_000, load
+
+
+def _concurrently(system: System, count: int, action: Callable[[Client], object]) -> Load:
+    """Repeat an action in `count` threads. All threads are connected and warm before the measurement begins."""
+    barrier = threading.Barrier(count + 1, timeout=START_S_MAX)
+    stop = threading.Event()
+
+    def caller() -> int:
+        try:
+            own = system.connect()
+            _repeat(partial(action, own), WARM_UP_S / count)
+        finally:  # after an error, too, so that `release` raises it
+            barrier.wait()
+            barrier.wait()
+        done = 0
+        while not stop.is_set():
+            action(own)
+            done += 1
+        return done
+
+    def release() -> int:
+        barrier.wait()
+        time.sleep(MEASURE_S)
+        stop.set()
+        return sum(future.result() for future in futures)
+
+    with ThreadPoolExecutor(count) as pool:
+        futures = [pool.submit(caller) for _ in range(count)]
+        barrier.wait()
+        return _measure(system, release)
+
+
+def _in_batches(system: System, run_batch: Callable[[int], None]) -> Load:
+    """Measure batches of tasks that take about MEASURE_S each. Their size is a multiple of CLIENTS."""
+    run_batch(CLIENTS)
+    warm_up_s = min(_repeat(partial(run_batch, WARM_UP_TASKS), WARM_UP_S))
+    size = min(WARM_UP_TASKS * math.ceil(MEASURE_S / warm_up_s), MAP_TASKS)
+    return _measure(system, lambda: size * len(_repeat(partial(run_batch, size), MEASURE_S / 2)))
+
+
+def _restart_s(system: System, client: Client, kill: Callable[[int], None]) -> float | str:
+    """Call `kill` with the process of a running task. Return the time until the task runs again."""
+    gate = Gate()
+    handle = client.submit([gate.item])
+    wait_for_start("the task", gate.pids)
+    time.sleep(SETTLE_S / 2)  # until the scheduler knows of the start
+    killed_s = time.perf_counter()
+    kill(gate.pids()[0])
+    restarted = wait_until(lambda: len(gate.pids()) > 1, RECOVERY_S_MAX)
+    took_s = time.perf_counter() - killed_s
+    gate.open()
+    if restarted:
+        assert client.fetch(handle) == [gate.item], "wrong result"
+    time.sleep(SETTLE_S)  # some nodes exit when they have lost a process
+    system.replace_workers()
+    system.wait_for_workers(client)
+    return took_s if restarted else TOO_LATE
 
 
 def _retry(action: Callable[[], object]) -> None:
@@ -165,4 +275,18 @@ def _retry(action: Callable[[], object]) -> None:
 
 
 #: in the order in which they run
-MEASUREMENTS = {one.__name__: one for one in (idle, throughput, latency, small_jobs, killed_worker, killed_scheduler)}
+MEASUREMENTS = {
+    "idle": idle,
+    "call": one_call,
+    "threads": threads,
+    "workflow": workflow,
+    "steps": steps,
+    "command": command,
+    "start": start,
+    "loop": submit_loop,
+    "map": large_map,
+    "callers": callers,
+    "killed_process": killed_process,
+    "killed_node": killed_node,
+    "killed_scheduler": killed_scheduler,
+}

@@ -8,7 +8,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from bench import processes
@@ -17,70 +18,103 @@ from bench.peers.catalog import CATALOG
 from bench.peers.measurements import CLIENTS, MEASUREMENTS, TOO_LATE, Figures
 from tests.support.leftovers import remove_cgroup
 
-TRIAL_S_MAX = 90
+TRIAL_S_MAX = 300
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 SCRATCH = "/var/tmp"  #: /tmp may be in memory, where fsync is free
 
 
-def measure(names: Sequence[str], rounds: int) -> dict[str, list[Figures]]:
+def measure(names: Sequence[str], selected: Sequence[str], rounds: int) -> dict[str, list[Figures]]:
     """Install and measure systems. Return the figures of each round by the name of the system."""
-    processes.adopt_orphans()
-    for one in STOP_SIGNALS:
-        signal.signal(one, signal.default_int_handler)
+    own_descendants()
     results: dict[str, list[Figures]] = {name: [] for name in names}
     installed = {}
     for name in names:
         try:
-            installed[name] = _install(name)
+            installed[name] = install_system(name)
         except install.InstallError as error:
             results[name].append({"error": f"installation failed: {error}"})
         finally:
             processes.kill_descendants()
     for number in range(1, rounds + 1):
         for name, (python, variables) in installed.items():
-            began_s, log = time.monotonic(), install.TOOLS / "logs" / f"{name}-{number}.log"
-            command = [python, "-m", trial.__name__, CATALOG[name].adapter, *_measurements(results[name])]
-            figures = _trial(command, variables, log)
+            began_s = time.monotonic()
+            log = install.TOOLS / "logs" / f"{name}-{number}.log"
+            log.unlink(missing_ok=True)
+            figures: Figures = {}
+            for arguments in _trials(name, _worth_repeating(selected, results[name])):
+                figures |= _trial([python, *arguments], variables, log)
             results[name].append(figures)
             outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
             print(f"round {number} of {rounds}, {name}: {outcome}", file=sys.stderr)
     return results
 
 
-def _install(name: str) -> tuple[str, dict[str, str]]:
+def own_descendants() -> None:
+    """Make sure that this process can kill all its descendants, even if a signal stops it."""
+    processes.adopt_orphans()
+    for one in STOP_SIGNALS:
+        signal.signal(one, signal.default_int_handler)
+
+
+@contextmanager
+def scratch_directory() -> Iterator[Path]:
+    """Provide a directory. Afterwards, kill all descendants of this process and remove the directory."""
+    directory = Path(tempfile.mkdtemp(prefix="peers-", dir=SCRATCH))
+    try:
+        yield directory
+    finally:
+        _clean_up(directory)
+
+
+def install_system(name: str) -> tuple[str, dict[str, str]]:
+    """Install a system. Return its Python, and the variables to run its programs."""
     entry = CATALOG[name]
     python = install.python_environment(entry.environment) if entry.environment else sys.executable
-    return str(python), install.debian_package(entry.package) if entry.package else {}
+    if entry.debian_package:
+        return str(python), install.debian_package(entry.debian_package)
+    if entry.npm_package:
+        return str(python), install.npm_package(entry.npm_package)
+    return str(python), {}
 
 
-def _measurements(earlier: list[Figures]) -> list[str]:
+def _trials(name: str, selected: Sequence[str]) -> Iterator[list[str]]:
+    """Yield the arguments of Python for each trial that the selected measurements of a system need."""
+    entry = CATALOG[name]
+    program = ["-m", trial.__name__]
+    if entry.script:
+        program = [str(Path(__file__).parent / entry.script)]
+    for adapter, supported in entry.trials.items():
+        measurements = [one for one in MEASUREMENTS if one in supported and one in selected]
+        if measurements:
+            yield [*program, adapter, *measurements]
+
+
+def _worth_repeating(selected: Sequence[str], earlier: list[Figures]) -> list[str]:
     """Leave out faults from which the system did not recover in the first round: they use the whole time limit."""
     first = earlier[0] if earlier else {}
     skipped = {
-        "killed_worker": first.get("worker_killed_s") == TOO_LATE,
+        "killed_process": first.get("process_killed_s") == TOO_LATE,
+        "killed_node": first.get("node_killed_s") == TOO_LATE,
         "killed_scheduler": first.get("scheduler_killed_s") == TOO_LATE or first.get("tasks_lost") == CLIENTS,
     }
-    return [name for name in MEASUREMENTS if not skipped.get(name)]
+    return [name for name in selected if not skipped.get(name)]
 
 
 def _trial(command: list[str], variables: dict[str, str], log: Path) -> Figures:
     log.parent.mkdir(parents=True, exist_ok=True)
-    directory = Path(tempfile.mkdtemp(prefix="peers-", dir=SCRATCH))
-    try:
+    with scratch_directory() as directory:
         (directory / trial.OUTPUT).touch()
         figures = _run(command, variables, directory, log)
         for line in (directory / trial.OUTPUT).read_text().splitlines():
             figures |= json.loads(line)
         return figures
-    finally:
-        _clean_up(directory)
 
 
 def _run(command: list[str], variables: dict[str, str], directory: Path, log: Path) -> Figures:
     """Run a trial. Return an error if it crashed or hung."""
     own = {"PYTHONPATH": str(install.REPOSITORY), "TMPDIR": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
     try:
-        with log.open("wb") as output:
+        with log.open("ab") as output:
             code = subprocess.call(
                 command,
                 cwd=directory,

@@ -1,4 +1,4 @@
-"""The function that all systems run."""
+"""The functions that all systems run."""
 
 import os
 import time
@@ -13,3 +13,9 @@ def work(item: Item) -> Item:
         while not os.path.exists(f"{item}/go"):
             time.sleep(0.005)
     return item
+
+
+def tally(path: str) -> None:
+    """Append a byte to a file, whose size then counts the tasks that have run."""
+    with open(path, "ab", buffering=0) as file:
+        file.write(b".")

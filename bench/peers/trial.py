@@ -8,10 +8,11 @@ import json
 import os
 import pkgutil
 import sys
+import time
 import traceback
 
 from bench import processes
-from bench.peers.measurements import MEASUREMENTS, Figures, wait_for_workers
+from bench.peers.measurements import MEASUREMENTS, Figures
 
 OUTPUT = "figures.jsonl"
 
@@ -21,14 +22,15 @@ def record(figures: Figures) -> None:
         print(json.dumps(figures), file=file)
 
 
-def main(adapter: str, *names: str) -> None:
+def main(adapter: str, *names: str, **adapter_arguments: object) -> None:
     processes.adopt_orphans()
     try:
-        system = pkgutil.resolve_name(f"bench.peers.systems.{adapter}")()
+        system = pkgutil.resolve_name(f"bench.peers.systems.{adapter}")(**adapter_arguments)
         record({"version": system.version})
         client = system.connect()
-        wait_for_workers(client)
+        system.wait_for_workers(client)
         for name in names:
+            print(f"{time.strftime('%X')} measuring: {name}", flush=True)
             record(MEASUREMENTS[name](system, client))
     except Exception as error:  # noqa: BLE001  reported in the table
         traceback.print_exc()

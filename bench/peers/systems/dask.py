@@ -6,17 +6,20 @@ from collections.abc import Sequence
 
 import distributed
 
-from bench.peers.system import HOST, Client, SingleServer
-from bench.peers.task import Item, work
+from bench.peers.system import HOST, Client, SingleServer, Starter
+from bench.peers.task import Item, tally, work
 
 LOCAL = [f"--host={HOST}", "--no-dashboard", f"--dashboard-address={HOST}:0"]
 
 
 class DaskClient(Client):
-    def __init__(self, port: int) -> None:
-        self._client = distributed.Client(f"{HOST}:{port}", set_as_default=False)
+    def __init__(self, address: str) -> None:
+        self._client = distributed.Client(address, set_as_default=False)
 
     def submit(self, items: Sequence[Item]) -> list[distributed.Future]:
+        return [self._client.submit(work, item, pure=False) for item in items]
+
+    def map(self, items: Sequence[Item]) -> list[distributed.Future]:
         return self._client.map(work, items, pure=False)
 
     def fetch(self, handle: list[distributed.Future]) -> list[Item]:
@@ -35,10 +38,15 @@ class Dask(SingleServer):
         return [sys.executable, "-m", "dask", "scheduler", f"--port={self.port}", *LOCAL]
 
     def worker_command(self) -> list[str]:
-        return [sys.executable, "-m", "dask", "worker", f"{HOST}:{self.port}", "--nthreads=1", "--no-nanny", *LOCAL]
+        return [sys.executable, "-m", "dask", "worker", self.address, "--nthreads=1", "--no-nanny", *LOCAL]
 
     def connect(self) -> Client:
-        return DaskClient(self.port)
+        return DaskClient(self.address)
+
+    @staticmethod
+    def starter(address: str) -> Starter:
+        client = distributed.Client(address)
+        return lambda path: distributed.fire_and_forget(client.submit(tally, path, pure=False))
 
     def kill_scheduler(self) -> None:
         super().kill_scheduler()

@@ -8,14 +8,15 @@ from dramatiq.brokers.redis import MAINTENANCE_SCALE, RedisBroker
 from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 
-from bench.peers.system import Client
+from bench.peers.system import Client, Starter
 from bench.peers.systems.redis import URL, OnRedis
-from bench.peers.task import Item, work
+from bench.peers.task import Item, tally, work
 
 broker = RedisBroker(url=URL, heartbeat_timeout=5_000, maintenance_chance=MAINTENANCE_SCALE)
 broker.add_middleware(Results(backend=RedisBackend(url=URL)))
 dramatiq.set_broker(broker)
 actor = dramatiq.actor(work, store_results=True)
+background_actor = dramatiq.actor(tally)
 
 
 class DramatiqClient(Client):
@@ -35,3 +36,7 @@ class Dramatiq(OnRedis):
 
     def connect(self) -> Client:
         return DramatiqClient()
+
+    @staticmethod
+    def starter(address: str) -> Starter:
+        return background_actor.send

@@ -9,13 +9,14 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from bench.peers.system import HOST, Client, SingleServer
-from bench.peers.task import Item, work
+from bench.peers.system import HOST, Client, SingleServer, Starter
+from bench.peers.task import Item, tally, work
 
 # packet types: http://gearman.org/protocol/
 CAN_DO, PRE_SLEEP, NOOP, SUBMIT_JOB, JOB_CREATED = 1, 4, 6, 7, 8
-GRAB_JOB, NO_JOB, JOB_ASSIGN, WORK_COMPLETE = 9, 10, 11, 13
+GRAB_JOB, NO_JOB, JOB_ASSIGN, WORK_COMPLETE, SUBMIT_JOB_BG = 9, 10, 11, 13, 18
 HEADER = struct.Struct("!4sII")
+FUNCTIONS = {b"work": work, b"tally": tally}
 
 
 def packet(kind: int, *arguments: bytes) -> bytes:
@@ -24,8 +25,9 @@ def packet(kind: int, *arguments: bytes) -> bytes:
 
 
 class Connection:
-    def __init__(self, port: int) -> None:
-        connected = socket.create_connection((HOST, port))
+    def __init__(self, address: str) -> None:
+        host, port = address.split(":")
+        connected = socket.create_connection((host, int(port)))
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send = connected.sendall
         self._reader = connected.makefile("rb")
@@ -39,15 +41,27 @@ class Connection:
 
 
 class GearmanClient(Client):
-    def __init__(self, port: int) -> None:
-        self._connection = Connection(port)
+    def __init__(self, address: str) -> None:
+        self._connection = Connection(address)
         self._created: list[bytes] = []
         self._results: dict[bytes, Item] = {}
 
     def submit(self, items: Sequence[Item]) -> list[bytes]:
-        self._created = []
+        for item in items:
+            self._connection.send(packet(SUBMIT_JOB, b"work", b"", json.dumps(item).encode()))
+        return self._wait_until_created(len(items))
+
+    def map(self, items: Sequence[Item]) -> list[bytes]:
         self._connection.send(b"".join(packet(SUBMIT_JOB, b"work", b"", json.dumps(one).encode()) for one in items))
-        while len(self._created) < len(items):
+        return self._wait_until_created(len(items))
+
+    def start(self, path: str) -> None:
+        self._connection.send(packet(SUBMIT_JOB_BG, b"tally", b"", json.dumps(path).encode()))
+        self._wait_until_created(1)
+
+    def _wait_until_created(self, count: int) -> list[bytes]:
+        self._created = []
+        while len(self._created) < count:
             self._receive()
         return self._created
 
@@ -75,19 +89,25 @@ class Gearman(SingleServer):
         return ["gearmand", f"--listen={HOST}", f"--port={self.port}", "--threads=0", "--log-file=stderr"]
 
     def worker_command(self) -> list[str]:
-        return [sys.executable, "-m", __name__, str(self.port)]
+        return [sys.executable, "-m", __name__, self.address]
 
     def connect(self) -> Client:
-        return GearmanClient(self.port)
+        return GearmanClient(self.address)
+
+    @staticmethod
+    def starter(address: str) -> Starter:
+        return GearmanClient(address).start
 
 
 def serve(connection: Connection) -> None:
-    connection.send(packet(CAN_DO, b"work") + packet(GRAB_JOB))
+    for name in FUNCTIONS:
+        connection.send(packet(CAN_DO, name))
+    connection.send(packet(GRAB_JOB))
     while True:
         kind, arguments = connection.receive()
         if kind == JOB_ASSIGN:
-            job, _, item = arguments
-            result = json.dumps(work(json.loads(item))).encode()
+            job, name, item = arguments
+            result = json.dumps(FUNCTIONS[name](json.loads(item))).encode()
             connection.send(packet(WORK_COMPLETE, job, result) + packet(GRAB_JOB))
         elif kind == NO_JOB:
             connection.send(packet(PRE_SLEEP))
@@ -98,5 +118,5 @@ def serve(connection: Connection) -> None:
 if __name__ == "__main__":
     while True:
         with suppress(ConnectionError):
-            serve(Connection(int(sys.argv[1])))
+            serve(Connection(sys.argv[1]))
         time.sleep(0.01)

@@ -1,53 +1,72 @@
-"""tiflow with three masters, through jobs and through a pool."""
+"""tiflow with three masters. The task and the workflow come from script/main.py."""
 
+import importlib
+import os
+import sys
 from collections.abc import Sequence
-from concurrent.futures import Executor, Future
 from pathlib import Path
 
 import tiflow
 from bench import processes
-from bench.peers.system import WORKERS, Client, System
-from bench.peers.task import Item, work
-from tests.support.calls import start_map
+from bench.peers.system import WORKERS, Client, Starter, System
+from bench.peers.task import Item
 from tests.support.cluster import Cluster
 
+APP = Path(__file__).parents[1] / "app"
 
-class JobClient(Client):
-    def __init__(self, client: tiflow.Client) -> None:
+
+class TiflowClient(Client):
+    def __init__(self, client: tiflow.Client, work: tiflow.Task, count_to: tiflow.Workflow) -> None:
         self._client = client
+        self._work = work
+        self._count_to = count_to
 
-    def submit(self, items: Sequence[Item]) -> tiflow.Job[list[Item]]:
-        return start_map(self._client, work, items)
+    def submit(self, items: Sequence[Item]) -> list[tiflow.Future[Item]]:
+        return [self._work.submit(item) for item in items]
 
-    def fetch(self, handle: tiflow.Job[list[Item]]) -> list[Item]:
-        return list(handle.results())
+    def map(self, items: Sequence[Item]) -> list[tiflow.Future[Item]]:
+        return self._work.map(items)
 
-
-class PoolClient(Client):
-    def __init__(self, pool: Executor) -> None:
-        self._pool = pool
-
-    def submit(self, items: Sequence[Item]) -> list[Future[Item]]:
-        return [self._pool.submit(work, item) for item in items]
-
-    def fetch(self, handle: list[Future[Item]]) -> list[Item]:
+    def fetch(self, handle: list[tiflow.Future[Item]]) -> list[Item]:
         return [future.result() for future in handle]
 
+    def run_workflow(self, steps: int) -> int:
+        return self._count_to.start(steps).result()
 
-class Jobs(System):
+    def run_commands(self, argv: list[str], count: int) -> None:
+        self._client.command(argv, count=count).result()
+
+
+class Tiflow(System):
     version = tiflow.__version__
 
-    def __init__(self) -> None:
+    def __init__(self, work: tiflow.Task, count_to: tiflow.Workflow) -> None:
         # without `env` the harness forks the masters from one process, and they would share memory
         self._cluster = Cluster(masters=3, executors=WORKERS, data_dir=Path.cwd(), env={"PYTHONUNBUFFERED": "1"})
         self._cluster.start()
+        self.address = self._cluster.master_addrs
+        self._connection = tiflow.connect(self.address)
+        self._client = TiflowClient(self._connection, work, count_to)
 
     def connect(self) -> Client:
-        return JobClient(self._cluster.client())
+        return self._client
 
-    def kill_worker(self, task_pid: int) -> None:
+    def deploy(self) -> None:
+        self._connection.apps.deploy(APP)
+
+    @staticmethod
+    def starter(address: str) -> Starter:
+        os.environ.update(TIFLOW_APP="peers", TIFLOW_MASTER_ADDRS=address)
+        sys.path.insert(0, str(APP))
+        return importlib.import_module("background").tally.start
+
+    def leader_pids(self) -> list[int]:
+        return processes.tree(self._cluster.pid(self._cluster.wait_leader()))
+
+    def kill_node(self, task_pid: int) -> None:
         for name in self._cluster.executors:
-            if task_pid in (pids := processes.tree(self._cluster.pid(name))):
+            pids = processes.tree(self._cluster.pid(name))
+            if task_pid in pids:
                 processes.kill(pids)
                 self._cluster.wait(name)
 
@@ -59,12 +78,3 @@ class Jobs(System):
 
     def kill_scheduler(self) -> None:
         self._cluster.kill(self._cluster.wait_leader())
-
-
-class Pool(Jobs):
-    def __init__(self) -> None:
-        super().__init__()
-        self._pool = self._cluster.client().executor()
-
-    def connect(self) -> Client:
-        return PoolClient(self._pool)
