@@ -10,6 +10,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
+import tiflow
+from tests.support.apps import write_app
 from tests.support.cluster import Cluster
 from tests.support.rest import Http
 from tiflow.v1 import tiflow_pb2 as v1
@@ -129,3 +131,16 @@ def test_a_deployed_function_keeps_large_integers_in_both_apis(cluster: Cluster,
 
     assert (job["result"], job["function"], again["uid"], refused) == (2**70 + 1, "sums/add", job["uid"], 400)
     assert ended.result_json == str(2**70 + 3)
+
+
+@pytest.mark.tier(2)
+def test_each_function_has_its_own_idempotency_keys(channel: grpc.Channel, cluster: Cluster, tmp_path: Path):
+    with tiflow.connect(cluster.master_addrs) as client:
+        client.apps.deploy(write_app(tmp_path, "@tiflow.task\ndef charge(): ...\n@tiflow.task\ndef ship(): ..."))
+        jobs = [
+            JobsStub(channel).StartJob(v1.StartJobRequest(call={"function": name}, idempotency_key="order-7"))
+            for name in ("shop/charge", "shop/ship", "shop/ship")
+        ]
+        client.apps.delete("shop", force=True)
+
+    assert jobs[0].uid != jobs[1].uid == jobs[2].uid

@@ -178,6 +178,7 @@ async def _start_job(call: Call, request: v1.StartJobRequest) -> AsyncGenerator[
     match request.WhichOneof("work"):
         case "call":
             given = request.call
+            call.url_path += f"/{given.function}"  # as in REST, each function has its own idempotency keys
             args, kwargs = Raw(given.args_json.encode() or b"[]"), Raw(given.kwargs_json.encode() or b"{}")
             options = json_object(given.options_json.encode(), "options_json")
             job = await functions.start_call(call, given.function, functions.Arguments(args, kwargs), options)
