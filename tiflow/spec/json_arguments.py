@@ -7,6 +7,7 @@ rounded: a field that the class lacks is an error.
 
 import json
 import math
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -16,6 +17,7 @@ from uuid import UUID
 
 import msgspec
 
+from tiflow.base.values import parse_duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments, suggest
 
@@ -33,7 +35,7 @@ SCALARS: dict[str, tuple[type, str]] = {
     "date": (date, 'a date such as "2026-03-01"'),
     "datetime": (datetime, 'a time such as "2026-03-01T12:00:00Z"'),
     "time": (time, 'a time of day such as "12:00:00"'),
-    "timedelta": (timedelta, 'seconds, or a duration such as "PT90S"'),
+    "timedelta": (timedelta, 'seconds, or a duration such as "90s" or "PT90S"'),
     "decimal": (Decimal, 'a number, or a string such as "19.99"'),
     "uuid": (UUID, "a UUID"),
     "path": (Path, "a path"),
@@ -215,6 +217,8 @@ class _Converter:
         """Return the value as the first type of a union that accepts it, or else an error."""
         if value is None and Hint("none") in hint.parts:
             return None
+        if type(value) is int and Hint("int") in hint.parts:  # a float would round it
+            return value
         reasons = []
         for part in hint.parts:
             try:
@@ -275,12 +279,12 @@ def _scalar(value: Any, kind: str, path: str) -> Any:
     wanted, description = SCALARS[kind]
     try:
         return _as_type(value, wanted)
-    except (ValueError, ArithmeticError):
+    except (ValueError, ArithmeticError, InvalidArgument):
         raise _misfit(path, value, description) from None
 
 
 def _as_type(value: Any, wanted: type) -> Any:
-    """Raises ValueError or ArithmeticError."""
+    """Raises ValueError, ArithmeticError or InvalidArgument."""
     is_number = type(value) in (int, Decimal)
     if wanted is float and is_number:
         if math.isinf(float(value)):
@@ -292,6 +296,8 @@ def _as_type(value: Any, wanted: type) -> Any:
         return int(value)  # some languages have only floats
     if wanted is timedelta and is_number:
         return timedelta(seconds=float(value))
+    if wanted is timedelta and isinstance(value, str) and value[:1].isdigit():
+        return timedelta(milliseconds=parse_duration_ms(value, "duration", 0, sys.maxsize))
     if wanted is Path and isinstance(value, str):
         return Path(value)
     return msgspec.convert(value, wanted)

@@ -57,6 +57,8 @@ def taking(hint):
         (Decimal, "0.12345678901234567890120", Decimal("0.12345678901234567890120")),
         (int, str(1 << 80), 1 << 80),
         (timedelta, "90", timedelta(seconds=90)),
+        (timedelta, '"1.5m"', timedelta(seconds=90)),
+        (float | int, str((1 << 60) + 1), (1 << 60) + 1),
         (set[UUID], f'["{UUID(int=1)}"]', {UUID(int=1)}),
         (dict[int, tuple[Color, float]], '{"1": ["red", 2]}', {1: (Color.RED, 2.0)}),
         (Point | Order, '{"price": 1.10, "parts": [{"price": "2"}]}', Order(Decimal("1.10"), [Order(Decimal(2))])),
