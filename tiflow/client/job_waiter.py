@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from tiflow.base.threads import OwnThread
 from tiflow.client.threads import Threads, fail, resolve
+from tiflow.python import running
 from tiflow.python.future import JobFuture
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
@@ -18,6 +19,8 @@ READ_THREADS = 4
 #: A request does not cover jobs that are added meanwhile. So it lasts only as long as no job has been added before
 #: it, within these limits.
 WAIT_S_MIN, WAIT_S_MAX = 0.02, 0.25
+#: Each of the calls that share a process (`calls_per_worker`) has its own waiter, so these waiters ask less often.
+SHARED_WAIT_S = 0.9
 
 
 class _Wait(NamedTuple):
@@ -81,6 +84,8 @@ class JobWaiter:
                 self._thread = None
                 return None
             wait_s = min(max(time.monotonic() - self._added_s, WAIT_S_MIN), WAIT_S_MAX)
+        if running.is_shared:
+            wait_s = SHARED_WAIT_S
         return api.WaitJobs(tuple(uids), round(wait_s * 1_000), waiter)
 
     def _take(self, uid: int) -> dict[JobFuture, _Wait]:

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from tests.unit.sched.support import Cluster
+from tiflow.sched.plan.shared_workers import PlannedWorkers
 from tiflow.sched.state.commands import BlockTasks, SubmitJob
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import RUN_ALONE, GroupSpec, JobSpec, Program, Python
@@ -28,6 +29,20 @@ def test_stragglers_keep_the_slots_and_the_memory_of_their_processes():
     assert not cluster.schedule()
     cluster.event(first, "succeeded", first.start, first.start + 1)
     assert [placement.job_id for placement in cluster.schedule()] == ["other"]
+
+
+def test_a_plan_looks_at_no_more_rivals_than_can_get_a_slot(monkeypatch):
+    cluster = Cluster()
+    cluster.register(slots=2)
+    submit(cluster, "a", 1_000)
+    cluster.schedule()
+    for number in range(10):
+        cluster.submit(f"plain{number}")
+    seen = []
+    monkeypatch.setattr(PlannedWorkers, "make_way", lambda self, rivals, slots: seen.extend(rivals))
+    cluster.schedule()
+
+    assert sum(not rival.key for rival in seen) == 2
 
 
 def test_the_jobs_of_a_program_share_a_process():

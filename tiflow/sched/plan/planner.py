@@ -234,9 +234,22 @@ class _Planner:
                 yield self._rival(self._tasks_of(next(iter(groups))[0]), key, len(groups) - 1)
         for projects in state.queues.values():
             for queue in projects.values():
-                uids = filter(self._needs_own_slot, islice(queue, RIVALS_SCAN_MAX))
-                rivals = (self._rival(self._tasks_of(uid), "", 0) for uid in islice(uids, SOME_JOBS))
-                yield from (rival for rival in rivals if rival.wanted)
+                yield from self._rivals_in(queue)
+
+    def _rivals_in(self, queue: list[int]) -> Iterator[Rival]:
+        """Each plan pays for this, so it stops once there is a rival for each slot of the shared processes."""
+        workers = self._state.workers
+        unclaimed = min(self._slots, sum(map(len, workers.values())))
+        uids = filter(self._needs_own_slot, islice(queue, RIVALS_SCAN_MAX))
+        for uid in islice(uids, SOME_JOBS):
+            rival = self._rival(self._tasks_of(uid), "", 0)
+            if not rival.wanted:
+                continue
+            yield rival
+            if not rival.slots and all(executor in rival.executors for executor in workers):
+                unclaimed -= 1
+            if unclaimed <= 0:
+                return
 
     def _limited_rivals(self, queues: list[QueueKey]) -> Iterator[Rival]:
         for priority, project in queues:
