@@ -98,3 +98,24 @@ def test_a_workflow_shows_its_step_and_then_its_own_report_while_it_waits(tmp_pa
     job.signal("go")
     job.wait()
     assert job.info().progress is None
+
+
+@pytest.mark.parametrize("own", [None, Progress(1, 2)])
+def test_the_report_of_a_plain_step_ends_with_the_step(tmp_path: Path, own: Progress | None):
+    @tiflow.task
+    def step() -> None:
+        tiflow.current().report(9, 9)
+        wait_for(tmp_path / "end")
+
+    @tiflow.workflow
+    def order() -> None:
+        if own:
+            tiflow.current().report(own.done, own.total)
+        step()
+        tiflow.signal("go").result()
+
+    job = order.start()
+    eventually(lambda: job.info().progress == Progress(9, 9), within_s=60)
+    (tmp_path / "end").touch()
+    eventually(lambda: job.info().progress == own)
+    job.cancel()

@@ -22,6 +22,7 @@ from tiflow.client.results import JobReader, Result, Results
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from tiflow.python.future import ANSWER_S, HasFuture, JobFuture
 from tiflow.python.runner import wait_ms
+from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
@@ -137,6 +138,8 @@ class Job(HasFuture[R_co]):
         Raises:
             TimeoutError: The job has not ended in time, or the masters did not answer in time. It keeps running.
         """
+        if timeout is None:
+            check_may_block()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
         deadline_s = time.monotonic() + timeout_s
         states = self._states(deadline_s, PROGRESS_POLL_S if progress else math.inf)

@@ -21,6 +21,7 @@ from tiflow.client.threads import WAIT_S_MAX, Threads, resolve
 from tiflow.errors import Canceled, NotFound, TaskFailed
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.future import Future
+from tiflow.python.running import check_may_block
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe_with_notes
@@ -278,6 +279,8 @@ class JobReader:
         if update is None:
             self._updates, self._has_all_rows = None, True
             return False
+        if not update.job.ended:
+            check_may_block()
         self._note_groups(update.job)
         for outcome in self._reader.read(update):
             if update.job.durable and outcome.group != MASTER_GROUP:

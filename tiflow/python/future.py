@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
 from tiflow.python.runner import wait_ms
+from tiflow.python.running import check_may_block
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -51,6 +52,8 @@ class Future(standard.Future[T]):
 
     def _check_may_wait(self) -> None:
         """Raise RuntimeError if a wait in this thread would never end."""
+        if not self.done():
+            check_may_block()
 
     def __await__(self) -> Generator[Any, None, T]:
         """Wait for the result in a coroutine."""

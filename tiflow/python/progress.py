@@ -10,7 +10,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -18,6 +18,7 @@ from tiflow.base.systems import after_fork
 
 FILE_VARIABLE = "TIFLOW_PROGRESS_FILE"
 AMOUNT_MAX = 1e18
+WITHDRAWN = -1.0  #: as `done`: the task has no report any more
 MESSAGE_BYTES_MAX = 200
 RECORDS_MAX = 4_096  #: if more calls of one process report at the same time, the further ones are not shown
 
@@ -61,6 +62,7 @@ class Writer:
         self._fd = -1
         self._numbers: dict[tuple[int, int], int] = {}  #: the number of each call's record, by placement and index
         self._free: list[int] = []
+        self._newest: tuple[tuple[int, int], float, float | None, str] | None = None
         self._lock = threading.RLock()  # a signal handler may report
         after_fork(self._after_fork)
 
@@ -68,8 +70,11 @@ class Writer:
         self._fd = -1  # the child may close it, and reuse its number
         self._lock = threading.RLock()
 
-    def write(self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack) -> None:
-        """Replace the record of a call, which `at_end` frees. A full disk only loses the report."""
+    def write(
+        self, call: tuple[int, int], done: float, total: float | None, message: str, at_end: ExitStack | None
+    ) -> None:
+        """Replace the record of a call, which `at_end` or else `free` frees. A full disk only loses the report."""
+        self._newest = call, done, total, message
         number = self._numbers.get(call)
         if number is None:
             number = self._take_record(call, at_end)
@@ -84,16 +89,31 @@ class Writer:
         except (OSError, KeyError):
             pass
 
-    def _take_record(self, call: tuple[int, int], at_end: ExitStack) -> int:
+    @contextmanager
+    def restoring(self, call: tuple[int, int], at_end: ExitStack) -> Iterator[None]:
+        """Take back the reports of a block. A step that runs in the process of its workflow shares its record."""
+        before = self._newest
+        try:
+            yield
+        finally:
+            if self._newest is not before:
+                if before is None or before[0] != call:
+                    before = call, WITHDRAWN, None, ""
+                self.write(*before, at_end)
+
+    def _take_record(self, call: tuple[int, int], at_end: ExitStack | None) -> int:
         with self._lock:
             if call not in self._numbers:
                 self._numbers[call] = self._free.pop() if self._free else len(self._numbers)
-                at_end.callback(self._free_record, call)
+                if at_end is not None:
+                    at_end.callback(self.free, call)
             return self._numbers[call]
 
-    def _free_record(self, call: tuple[int, int]) -> None:
+    def free(self, call: tuple[int, int]) -> None:
+        """Let other calls use the record of a call that has ended, if it has one."""
         with self._lock:
-            self._free.append(self._numbers.pop(call))
+            if call in self._numbers:
+                self._free.append(self._numbers.pop(call))
 
 
 writer = Writer()

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
@@ -10,7 +11,7 @@ from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
-from tiflow.spec.model import Attachment, GroupSpec, Packages
+from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
@@ -93,7 +94,8 @@ class CurrentAttempt(NamedTuple):
         """
         done, total = progress.check(done, total, message)
         if self.job_id:
-            progress.writer.write((self.fence, self.task_index), done, total, message, at_end_of_task())
+            at_end = None if is_shared else _at_end  # a thread of a shared process may not know its call
+            progress.writer.write((self.fence, self.task_index), done, total, message, at_end)
 
 
 class SharedCall(Protocol):
@@ -135,6 +137,29 @@ def set_current(attempt: CurrentAttempt | None) -> None:
         _current = attempt
     else:
         call.current = attempt
+
+
+def own_group() -> GroupSpec | None:
+    """Return the group of the task that runs this code; None outside of worker processes."""
+    call = shared_call.get()
+    return group if call is None else call.group
+
+
+def app_group() -> GroupSpec | None:
+    """Return the group of the running task if that task has the code of an app."""
+    own = own_group()
+    if own is not None and isinstance(own.work, Python) and own.work.program.is_deployed:
+        return own
+    return None
+
+
+def check_may_block() -> None:
+    """Raise RuntimeError if waiting for another call would block the event loop that this call may need."""
+    if is_shared and not is_importing and threading.current_thread() is threading.main_thread():
+        raise RuntimeError(
+            "this wait would block all calls that share the process (calls_per_worker); write `await job`, "
+            "`await future` or `async for`, or wait in asyncio.to_thread"
+        )
 
 
 def at_end_of_task() -> ExitStack:

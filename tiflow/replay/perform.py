@@ -1,11 +1,12 @@
 """Runs a call as a step, in the process of its job or in a task of its own."""
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
-from tiflow.python import calls, running, workflows
+from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.replay import data
@@ -44,7 +45,10 @@ def perform(
     running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index))
     try:
         args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
-        with running.at_end_of_task():  # before the outcome is recorded
+        with ExitStack() as stack:
+            if outer is not None:
+                stack.enter_context(progress.writer.restoring((attempt.fence, index), running.at_end_of_task()))
+            stack.enter_context(running.at_end_of_task())  # it is closed before the outcome is recorded
             encoded = calls.encode(run(process, function, args, kwargs), is_readable=False)
     except TaskStopped:
         raise

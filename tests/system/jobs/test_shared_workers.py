@@ -5,6 +5,7 @@ import logging
 import os
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -127,7 +128,7 @@ def test_each_call_has_its_own_log(tmp_path):
 def test_only_the_culprit_is_charged(what, error, tmp_path):
     bystander = act.start("bystander", str(tmp_path), 2)
     eventually(lambda: os.listdir(tmp_path))
-    culprit = act.options(timeout=3).start(what, str(tmp_path), 2)
+    culprit = act.options(timeout=3 if what == "block" else None).start(what, str(tmp_path), 2)
 
     with pytest.raises(tiflow.TaskFailed, match=error):
         culprit.result(timeout=100)
@@ -200,3 +201,44 @@ def test_the_calls_of_an_app_share_a_process_and_report_their_own_progress(clien
     assert len(set(tiflow.gather(list(jobs.values()), timeout=100))) == 1
     for name, job in jobs.items():
         assert b"".join(chunk.data for chunk in job.logs()) == f"{name}\n".encode()
+
+
+@tiflow.task(calls_per_worker=10)
+async def block_on(how):
+    waits = {
+        "future": lambda: block_on.submit("").result(),
+        "gather": lambda: tiflow.gather([block_on.start("")]),
+        "result": lambda: block_on.options(delay="1h").start("").result(),
+        "wait": lambda: block_on.start("").wait(),
+    }
+    if how:
+        waits[how]()
+
+
+@pytest.mark.parametrize("how", ["future", "gather", "result", "wait"])
+def test_a_wait_that_would_block_the_shared_event_loop_is_refused(how):
+    with pytest.raises(RuntimeError, match="write `await job`"):
+        block_on.options(timeout=20, grace=0).start(how).result()
+
+
+def test_a_call_ends_although_its_task_is_canceled_after_it_has_returned():
+    @tiflow.task(calls_per_worker=10, timeout=20, grace=0)
+    async def leave_thread():
+        loop, canceled = asyncio.get_running_loop(), threading.Event()
+        loop.run_in_executor(None, canceled.wait)
+        loop.call_soon(asyncio.current_task().cancel)
+        loop.call_soon(canceled.set)
+        return 5
+
+    assert leave_thread.start().result() == 5
+
+
+def test_the_report_of_a_plain_thread_ends_with_its_call():
+    @tiflow.task(calls_per_worker=10)
+    async def report():
+        thread = threading.Thread(target=tiflow.current().report, args=(1,))
+        thread.start()
+        thread.join()
+        return os.getpid(), os.stat(os.environ["TIFLOW_PROGRESS_FILE"]).st_size
+
+    assert report.start().result() == report.start().result()

@@ -134,6 +134,7 @@ class CallFuture(InputFuture):
         return error
 
     def _check_may_wait(self) -> None:
+        super()._check_may_wait()
         if not self.done():
             self.queue.check_may_wait()
 

@@ -30,7 +30,7 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.python import event_loop, running, script
+from tiflow.python import event_loop, progress, running, script
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
@@ -218,8 +218,10 @@ class _Call:
 
     async def run(self) -> None:
         end = await self._outcome()
-        while self.threads:  # the call must not be reported as ended while its work goes on
-            await asyncio.wait([asyncio.wrap_future(future) for future in self.threads.copy()])
+        while threads := self.threads.copy():  # the call must not be reported as ended while its work goes on
+            with suppress(asyncio.CancelledError):  # the user's code may still cancel this task
+                await asyncio.wait([asyncio.wrap_future(future) for future in threads])
+        progress.writer.free((self._batch.placement, self._index))
         self.flush()
         self._has_ended = True
         self._variables.pop(CALL_TOKEN, None)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.sessions.session import Session
-from tiflow.python.progress import AMOUNT_MAX, MESSAGE_BYTES_MAX
+from tiflow.python.progress import AMOUNT_MAX, MESSAGE_BYTES_MAX, WITHDRAWN
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import Job
@@ -45,6 +45,9 @@ class ProgressTracker:
                 continue
             if (placement.executor, placement.incarnation) != (session.executor_uid, session.incarnation):
                 continue
+            if report.done == WITHDRAWN:
+                self._reports.get(placement.uid, {}).pop((placement.group, report.index), None)
+                self._watchers.note_change(placement.uid)
             if not (0 <= report.done <= AMOUNT_MAX and 0 <= report.total <= AMOUNT_MAX):
                 continue
             total = _whole(report.total) if report.HasField("total") else None
