@@ -22,6 +22,7 @@ from tiflow.spec.options import (
 )
 
 _OF_THE_APP = ("packages", "working_dir", "inputs", "setup")  #: these belong to the code
+ONLY_DEPLOYED = (*_OF_THE_APP, "concurrency")  #: the options that a caller cannot set
 _MERGED = ("env", "secrets", "resources")  #: the caller's entries are added to those of the version
 _PATHS = GROUP_FIELDS | {
     "limit": "limits",

@@ -113,7 +113,13 @@ class Program(Record, frozen=True):
     id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
     #: the client's directories of installed packages, for the end of sys.path, if the worker runs the same `python`
     installed: tuple[str, ...] = ()
-    python: str = ""  #: minor version, for example 3.11
+    python: str = ""  #: minor version of the client, for example 3.11; "" for a deployed version
+    #: the selectors of an app, which also apply to the steps, children and calls that its functions submit
+    selectors: tuple[Selector, ...] = ()
+
+    @property
+    def is_deployed(self) -> bool:
+        return bool(self.id) and not self.python
 
 
 class Python(Record, frozen=True, tag="python", tag_field="work"):

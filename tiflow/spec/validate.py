@@ -32,9 +32,11 @@ from tiflow.spec.model import (
     GroupSpec,
     JobSpec,
     Python,
+    RetryPolicy,
     Selector,
     encoded_bytes,
 )
+from tiflow.spec.options import FOLLOW_UPS, GROUP_FIELDS
 from tiflow.spec.packages import check_packages
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.secrets import check_secrets
@@ -99,6 +101,9 @@ def _check_one(spec: JobSpec) -> None:
             )
     if spec.call is not None:
         check_fields(spec.call)
+        for path in spec.call.explicit:
+            if not _is_callers_field(path):
+                raise InvalidField("explicit", "is not a field that the caller of a function can set", path)
         if any(len(keys) not in (0, 1, *(group.count for group in spec.groups)) for keys in spec.call.keys):
             raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
         if spec.call.overrides is not None:
@@ -115,6 +120,14 @@ def _check_one(spec: JobSpec) -> None:
     if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
         reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
         raise InvalidField("max_failures", reason, 1)
+
+
+def _is_callers_field(path: str) -> bool:
+    """Whether `calls.bind` may copy this field. Nothing checks the job that results from it."""
+    field, _, part = path.partition(".")
+    if field == "retry":
+        return part in RetryPolicy.__struct_fields__
+    return field in ("env", "secrets", "resources") or path in (*GROUP_FIELDS.values(), *FOLLOW_UPS, "limits")
 
 
 def check_starts_at_once(spec: JobSpec, place: str, remedy: str) -> None:
