@@ -336,12 +336,12 @@ def wait_ms(duration: Any, key: str) -> Millis:
 
 
 def refuse_submit_in_app(function: Function) -> None:
-    """Raise FailedPrecondition if this process calls the functions of an app by name."""
-    if os.environ.get(APP_VARIABLE):
+    """Raise FailedPrecondition if this process calls an app from outside, and so may have other code."""
+    if os.environ.get(APP_VARIABLE) and running.app_group() is None:
         name = function.__name__
         raise FailedPrecondition(
-            f"{APP_VARIABLE} is set, and submit and map cannot call the functions of an app; write "
-            f"{name}.start(...) or {name}.start_map(...), or submit from a workflow"
+            f"{APP_VARIABLE} is set, and only the tasks and workflows of the app can use submit and map; write "
+            f"{name}.start(...) or {name}.start_map(...)"
         )
 
 

@@ -2,9 +2,11 @@
 
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
+from tiflow.errors import InvalidArgument
 from tiflow.master.auth.redaction import shown_spec
 from tiflow.master.leader.dispatch import assignment
 from tiflow.python.signatures import parameters_of
@@ -18,6 +20,7 @@ from tiflow.spec.calls import called_group, version_of
 from tiflow.spec.items import items_encode
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.validate import check_job
 
 
 def send(customer, order=1):
@@ -134,3 +137,21 @@ def test_a_viewer_does_not_get_the_arguments_as_the_keys_of_a_limit():
 
     assert "'ada'" in repr(shown_spec(spec, Principal("user", "bob", "submitter")))
     assert "'ada'" not in repr(shown_spec(spec, Principal("user", "bob", "viewer")))
+
+
+def test_an_isolated_call_does_not_share_a_process_in_a_later_version():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    cluster.apply(submission(cluster, "alone", isolated=True))
+    deploy(cluster, "b", calls_per_worker=10)
+    rebind(cluster)
+    assert current(cluster, "alone").spec.groups[0].calls_per_worker == 1
+
+
+@pytest.mark.parametrize("path", ["count", "work", "attachments", "retry.bogus", "timeout_ms.x"])
+def test_a_caller_can_override_only_options(path: str):
+    cluster = Cluster()
+    deploy(cluster, "a")
+    spec = submission(cluster, "forged", timeout=1).spec
+    with pytest.raises(InvalidArgument, match="explicit"):
+        check_job(replace(spec, call=replace(spec.call, explicit=(path,))))
