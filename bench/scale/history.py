@@ -20,8 +20,8 @@ from tiflow.meta.archive_file import FILE_NAME, ArchiveFile, Page
 from tiflow.meta.job_records import JobRecord
 from tiflow.raft import backup
 from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.archiving.prune import ENDED_KEPT_MAX, archive_of
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import ENDED_KEPT_MAX, archive_of
 from tiflow.sched.state import commands
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import Submission

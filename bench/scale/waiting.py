@@ -1,10 +1,11 @@
 """Measures three masters with many waiting calls, and fails if they miss a goal.
 
-python -m bench.scale.waiting            # a million calls, once delayed and once queued; needs 3 GB of memory
+python -m bench.scale.waiting            # a million calls, delayed, queued, and with keys; needs 3 GB of memory
 python -m bench.scale.waiting 100000
 
 The calls are written into a snapshot from which the masters start, which is much faster than starting them. Queued
 calls wait for a label that no executor has, so the slots stay free for the calls whose latency is measured.
+Keyed calls are queued calls that each have their own key of a limit.
 """
 
 import argparse
@@ -24,13 +25,15 @@ from tiflow.raft import backup
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state import commands
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import DAY_MS, DEFAULT_RETRY, Call, GroupSpec, JobSpec, Python, Selector
 
 MEMORY_MB_MAX = 1_000
 CALLS_PER_ENTRY = 1_000
 MEASURED_CALLS = 200
 START_S_MAX = 300
+PER_CUSTOMER = LimitSpec("per-customer", 1, key="customer")
 
 
 def main() -> int:
@@ -39,7 +42,7 @@ def main() -> int:
     calls = parser.parse_args().calls
     print(f"{'calls':>17} {'peak MB':>8} {'elections':>10} {'result ms':>10} {'page ms':>8} {'lag max ms':>11}")
     is_missed = False
-    for count, kind in ((0, "none"), (calls, "delayed"), (calls, "queued")):
+    for count, kind in ((0, "none"), (calls, "delayed"), (calls, "queued"), (calls, "keyed")):
         memory_mb, elections, result_ms, page_ms, lag_ms = measure(count, kind)
         row = f"{count:9,} {kind:7} {memory_mb:8} {elections:10} {result_ms:10.1f} {page_ms:8.1f} {lag_ms:11.0f}"
         print(row, flush=True)
@@ -51,7 +54,7 @@ def state_with(calls: int, kind: str) -> bytes:
     """Return a snapshot with calls that each have their own arguments, under the default quotas."""
     machine, now_ms = Machine(), int(time.time() * 1_000)
     group = GroupSpec("main", Python("shop.tasks:send_invoice"), retry=DEFAULT_RETRY, items=items_encode([0]))
-    if kind == "queued":
+    if kind in ("queued", "keyed"):
         group = replace(group, selectors=(Selector("missing", "exists"),))
     spec = JobSpec("any", (group,), is_call=True, delay_ms=DAY_MS if kind == "delayed" else 0)
     admitted = admit(machine.state, commands.SubmitJob(spec, "token", now_ms, "web"))
@@ -59,7 +62,8 @@ def state_with(calls: int, kind: str) -> bytes:
     def submission(number: int) -> commands.SubmitJob:
         arguments = [f"customer-{number}", number]
         call = Call(2, keys=tuple((str(argument),) for argument in arguments))
-        groups = (replace(group, items=items_encode([arguments])),)
+        limits = (LimitUse(PER_CUSTOMER, call.keys[0]),) if kind == "keyed" else ()
+        groups = (replace(group, items=items_encode([arguments]), limits=limits),)
         own = replace(spec, id=f"j-{number:012}", groups=groups, call=call)
         return replace(admitted, spec=own, token=f"{0:032}#{number + 1}")
 

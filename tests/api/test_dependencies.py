@@ -6,7 +6,7 @@ from pathlib import Path
 from tests.support.calls import start_map
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.work import marks
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 WORK = str(Path(marks.__file__).parent)

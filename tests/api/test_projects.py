@@ -10,7 +10,7 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks, pooled
 from tiflow.client.calls import job as calls_job
 from tiflow.errors import ResourceExhausted
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 WORK = str(Path(marks.__file__).parent)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 import tiflow
 from tests.support.calls import spec_of, start_map
 from tests.support.cluster import Cluster
-from tiflow.spec import packs
+from tiflow.spec.data import packs
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tiflow.rpc.channel import Call
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """
 import asyncio, os
-from tiflow.master.leader.task_reports import TaskReports
+from tiflow.master.leader.executors.task_reports import TaskReports
 propose = TaskReports._propose_events
 async def held(self, *arguments):
     while os.path.exists({hold!r}):

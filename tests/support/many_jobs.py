@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from tiflow.sched.apply import prune
+from tiflow.sched.apply.archiving import prune
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, ResultRow

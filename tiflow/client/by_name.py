@@ -14,16 +14,22 @@ from tiflow.client.shipping import ship
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.python import pickler
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain, json_item
+from tiflow.python.pickling import pickler
 from tiflow.python.runner import APP_VARIABLE, Function, check_iterables, find_by_name, layers, start_in_thread
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
-from tiflow.spec.apps import check_app_name
-from tiflow.spec.call_options import KEY_PARTS_MAX, KEYS_MAX, ONLY_DEPLOYED, argument_keys, check_caller_options
-from tiflow.spec.items import items_count
-from tiflow.spec.json_arguments import json_text
+from tiflow.spec.data.items import items_count
+from tiflow.spec.deployed.apps import check_app_name
+from tiflow.spec.deployed.call_options import (
+    KEY_PARTS_MAX,
+    KEYS_MAX,
+    ONLY_DEPLOYED,
+    argument_keys,
+    check_caller_options,
+)
+from tiflow.spec.deployed.json_arguments import json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
 from tiflow.spec.options import Options
 

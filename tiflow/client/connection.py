@@ -286,7 +286,7 @@ class Connection:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the client, without its token, for functions that refer to it. A worker process connects once."""
-        from tiflow.python.reducers import once
+        from tiflow.python.pickling.reducers import once
 
         masters = self._masters
         settings = {"address": masters.addresses, "timeout": masters.timeout_s, "refused_s": masters.refused_s}

@@ -21,9 +21,10 @@ from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.spec import job_file, sources
+from tiflow.spec import job_file
+from tiflow.spec.data import sources
+from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import in_project, job_spec, with_options
 from tiflow.spec.limit_option import with_item_keys, with_keys
 from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Python, Work

@@ -17,8 +17,9 @@ from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
-from tiflow.python import calls, pickler, running, versions
+from tiflow.python import calls, running, versions
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain
+from tiflow.python.pickling import pickler
 from tiflow.python.specs import current_directory
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.to_masters import MasterChannel

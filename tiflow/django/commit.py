@@ -7,7 +7,7 @@ from typing import Any
 from django.db import transaction
 
 from tiflow.errors import InvalidArgument
-from tiflow.python import pickler
+from tiflow.python.pickling import pickler
 from tiflow.python.runner import Function
 from tiflow.python.signatures import check_arguments
 from tiflow.spec.failures import describe

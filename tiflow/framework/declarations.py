@@ -11,7 +11,7 @@ from tiflow.base.arguments import check_type
 from tiflow.errors import InvalidArgument
 from tiflow.framework.port import MASTER_GROUP, WORKERS_MAX, About
 from tiflow.framework.workers import WorkerSpec
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Framework, GroupSpec, advertised
 from tiflow.spec.options import WORKER, check_options, with_call_options
 from tiflow.spec.record import share_defaults

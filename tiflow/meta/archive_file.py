@@ -30,7 +30,7 @@ from tiflow.meta.tables import JOB_EVENTS, JOBS, TERMINAL
 from tiflow.meta.writer import chunks, delete_rows
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import ArchivedJob, JobState
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob, Millis
 
 FILE_NAME: Final = "archive.db"

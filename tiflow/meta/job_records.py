@@ -14,7 +14,7 @@ from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOBS, 
 from tiflow.meta.writer import checkpoint_row, delete_rows, read_archives, write_archives, write_rows
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import Saved
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 
 PAGE_JOBS: Final = 200
 PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size

@@ -15,12 +15,13 @@ from typing import Any, Protocol
 import cloudpickle
 from msgspec import msgpack
 
-from tiflow.python import json_copy, pickler, singletons, versions
-from tiflow.python.constant_functions import Snapshot, snapshot_of
+from tiflow.python import json_copy, versions
 from tiflow.python.encoding import PICKLED, RAISED, NoJson, Pickled, encode_plain
-from tiflow.python.packing import Fetch, NeedsPackage, Package, content, expand
+from tiflow.python.pickling import pickler, singletons
+from tiflow.python.pickling.constant_functions import Snapshot, snapshot_of
+from tiflow.python.pickling.packing import Fetch, NeedsPackage, Package, content, expand
+from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.raised import Raised
-from tiflow.python.reducers import MAIN_NAMES, hides_directory
 from tiflow.python.runner import Function, find_by_name
 from tiflow.python.running import run
 from tiflow.spec.model import INLINE_BYTES_MAX

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 from msgspec import Struct, msgpack
 
-from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.pickling.reducers import MAIN_NAMES
 
 NOT_OWN = ("tiflow", *MAIN_NAMES)  #: packages that are never among the user's modules
 

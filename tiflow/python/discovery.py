@@ -21,10 +21,10 @@ from tiflow.python.raised import Raised
 from tiflow.python.runner import Function
 from tiflow.python.signatures import parameters_of
 from tiflow.python.workflows import is_workflow
+from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FOLLOW_UPS, plain
-from tiflow.spec.signatures import Parameter
 
 
 class Found(Struct, frozen=True):

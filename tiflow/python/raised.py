@@ -151,7 +151,9 @@ def _user_frames(error: BaseException) -> TracebackType | None:
 def _pickle(value: object, mask: Mask | None) -> bytes:
     """Return b"" if the value cannot be pickled, or if it contains a secret: viewers can read outcomes."""
     try:
-        from tiflow.python import pickler  # imported late: functions with plain values do not need cloudpickle
+        from tiflow.python.pickling import (
+            pickler,  # imported late: functions with plain values do not need cloudpickle
+        )
 
         pickled = pickler.dumps(value)
     except Exception:  # noqa: BLE001  whatever a __reduce__ raises

@@ -17,9 +17,9 @@ import msgspec
 
 from tiflow.errors import InvalidArgument
 from tiflow.python.runner import Function, layers
-from tiflow.spec.call_options import argument_keys
-from tiflow.spec.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
-from tiflow.spec.signatures import (
+from tiflow.spec.deployed.call_options import argument_keys
+from tiflow.spec.deployed.json_arguments import SCALARS, convert_arguments, json_text, parse_arguments
+from tiflow.spec.deployed.signatures import (
     VAR_KEYWORD,
     VAR_POSITIONAL,
     Hint,

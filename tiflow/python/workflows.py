@@ -9,11 +9,11 @@ from typing import Any, TypeGuard
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.python import packing, pickler
 from tiflow.python.encoding import encode_plain
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
 from tiflow.spec.options import WORKFLOW, check_options, plain

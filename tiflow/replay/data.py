@@ -16,7 +16,8 @@ from zlib import crc32
 
 from tiflow.base.task_variables import call_variables
 from tiflow.errors import NotFound, OutcomeUnknown, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import packing, running
+from tiflow.python import running
+from tiflow.python.pickling import packing
 from tiflow.python.raised import Raised
 from tiflow.python.running import Attempt, Process
 from tiflow.python.workflows import Input

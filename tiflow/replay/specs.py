@@ -5,12 +5,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.python import calls, pickler
+from tiflow.python import calls
+from tiflow.python.pickling import pickler
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt
 from tiflow.python.specs import dependent_group
 from tiflow.python.workflows import Arguments, name_of, with_items, with_jobs
-from tiflow.spec.call_options import recorded
+from tiflow.spec.deployed.call_options import recorded
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import job_spec
 from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python

@@ -21,8 +21,7 @@ from tiflow.security import tokens
 from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
 from tiflow.security.rights import MASTERS_ONLY, Right
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo
-from tiflow.spec.apps import AppVersion
-from tiflow.spec.blobs import (
+from tiflow.spec.data.blobs import (
     BLOBS_PER_REQUEST,
     Blobs,
     Kept,
@@ -35,6 +34,7 @@ from tiflow.spec.blobs import (
     Route,
     Sources,
 )
+from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import (
     ARGUMENTS_MAX,
     DEFAULT_PROJECT,

@@ -13,7 +13,7 @@ from tiflow.base.startup import Deferred
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.status import CallError, from_rpc_error, is_ours
-from tiflow.spec.blobs import Route
+from tiflow.spec.data.blobs import Route
 from tiflow.views.records import ExecutorInfo, TaskInfo
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from tiflow.base.systems import after_fork
 from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.status import CallError
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.blobs import Route
+from tiflow.spec.data.blobs import Route
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb

@@ -15,7 +15,7 @@ from tiflow.rpc.executor_calls import call_executor, decode_reply, holder_call, 
 from tiflow.rpc.routes import Router
 from tiflow.rpc.status import CallError
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.blobs import Route
+from tiflow.spec.data.blobs import Route
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb

@@ -15,7 +15,7 @@ from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.options import Option, channel_options
 from tiflow.rpc.status import from_rpc_error
 from tiflow.security.tls import Credentials, open_aio_channel
-from tiflow.spec.blobs import Route
+from tiflow.spec.data.blobs import Route
 
 Reply = TypeVar("Reply")
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]

@@ -5,13 +5,12 @@ Users describe a job with options, in Python or in a job file. These are checked
 
     model, record, rules       the records of a job, their format, and the bounds of their fields
     options                    the one set of options, where each applies, and its conversion to fields
-    job_file, parse, sources   job files, the values of their keys, and items that come from files
+    job_file, parse            job files, and the values of their keys
     validate, field_errors     checks of a whole job, and errors that name the option
-    items, packs, blobs        how items, files and large values are encoded
+    data/                      how items, files and large values are encoded
     names, keys                job ids, idempotency keys and fencing tokens
-    apps                       the versions and functions of apps
-    calls, call_options        calls by name: how a job takes on a version of its app, and the caller's options
-    signatures, json_arguments the parameters of deployed functions, and the conversion of JSON by their hints
+    deployed/                  apps, and the calls that name their functions
+    limits, limit_option       caps on concurrency and rate, and `tiflow.Limit`
     steps                      the steps and signals of workflows
     follow_ups, notifications  what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, secrets

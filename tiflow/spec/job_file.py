@@ -27,8 +27,9 @@ from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.base.toml import check_keys, read_toml, type_error
 from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
+from tiflow.spec.data.items import items_count, items_encode
+from tiflow.spec.data.sources import lines
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
-from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
@@ -64,7 +65,6 @@ from tiflow.spec.options import (
     with_call_options,
 )
 from tiflow.spec.parse import master_work
-from tiflow.spec.sources import lines
 
 
 class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):

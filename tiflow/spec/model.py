@@ -132,7 +132,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     function: str  #: module:qualified.name; with `functions`, it is only a name for users
     path: tuple[str, ...] = ()  #: put in front of sys.path
     functions: tuple[bytes, ...] = ()  #: pickled functions; each item selects one of them, by default the first
-    main: bytes = b""  #: the name and the package of the client's script (`tiflow.python.script`)
+    main: bytes = b""  #: the name and the package of the client's script (`tiflow.python.pickling.script`)
     python: str = ""  #: minor version of the client's Python, for example 3.11, which the worker must have; "": any
     cloudpickle: str = ""  #: the client's version of cloudpickle; the worker's must have the same major version
     #: whether this is a workflow or one of its steps; the item has its arguments (`tiflow.spec.steps`)
@@ -147,7 +147,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: if the caller knew only the name of `function`: the names of the call options that the caller has given. The
     #: worker refuses a task whose decorator has further options, because it is too late to apply them
     options: tuple[str, ...] | None = None
-    #: APP/FUNCTION if this calls a function of an app in the job's project (`tiflow.spec.apps`). `program.id` is then
+    #: APP/FUNCTION if this calls a function of an app in the job's project (`deployed.apps`). `program.id` is then
     #: the version whose code the group has; "": it has none yet
     deployed: str = ""
 
@@ -290,7 +290,7 @@ class Attachment(Record, frozen=True, array_like=True):
 
     blob: Blob
     #: value: a pickle refers to it; items: a msgpack array with the items of the tasks [start, stop);
-    #: pack: files for the tasks (`tiflow.spec.packs`); file: a large file that a pack names;
+    #: pack: files for the tasks (`tiflow.spec.data.packs`); file: a large file that a pack names;
     #: packages: the content of `Packages.file`
     role: Annotated[str, OneOf(("value", "items", "pack", "file", "packages"))] = "value"
     start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
@@ -427,7 +427,7 @@ class GroupSpec(Record, frozen=True):
 
 
 class Call(Record, frozen=True):
-    """What the caller of a deployed function has sent besides the arguments; see `tiflow.spec.calls`."""
+    """What the caller of a deployed function has sent besides the arguments; see `tiflow.spec.deployed.calls`."""
 
     positional: Annotated[int, Between(0, ARGUMENTS_MAX)] = 0  #: number of positional arguments of each task
     keywords: Annotated[tuple[str, ...], Length(0, ARGUMENTS_MAX)] = ()  #: names of the other arguments

@@ -10,10 +10,11 @@ from graphlib import CycleError, TopologicalSorter
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec import packs, placeholders
+from tiflow.spec import placeholders
+from tiflow.spec.data import packs
+from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
-from tiflow.spec.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
 from tiflow.spec.limits import check_uses
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,

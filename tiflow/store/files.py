@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiflow.base.files import sync_directory
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob
 
 SYNC_BYTES = 16 << 20  #: a longer queue of writes would delay the fsyncs of Raft on the same disk

@@ -19,7 +19,7 @@ from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.routes import through_masters
 from tiflow.rpc.to_peers import Channels
-from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, Part, ResultFile, Route
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, Part, ResultFile, Route
 from tiflow.spec.model import Blob
 from tiflow.store.local import DamagedBlob, Store
 

@@ -16,7 +16,7 @@ from tiflow.base import terminal
 from tiflow.base.files import sync_directory
 from tiflow.daemon.eventloop import Wakeup
 from tiflow.errors import InvalidArgument, NoSpace, NotFound, Unavailable
-from tiflow.spec.blobs import PART_BYTES, Key, Part
+from tiflow.spec.data.blobs import PART_BYTES, Key, Part
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Damaged, Incoming, histories_in
 

@@ -15,9 +15,10 @@ from tiflow.client.job import Job
 from tiflow.client.outcomes import Outcome, OutcomeReader
 from tiflow.client.threads import resolve
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.python import calls, pickler, runner, workflows
+from tiflow.python import calls, runner, running, workflows
 from tiflow.python.future import Future, JobFuture
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.pickling import pickler
 from tiflow.python.raised import Raised
 from tiflow.python.runner import Arguments, Function, callable_of
 from tiflow.python.signatures import check_arguments
@@ -160,7 +161,8 @@ class _Runner:
         self._failed: list[tuple[str, _EagerFuture]] = []
 
     def submit(self, function: Function, arguments: Iterable[Arguments]) -> list[Any]:
-        runner.refuse_submit_in_app(function)
+        if running.shared_call.get() is None:  # the caller is the test, and not a task
+            runner.refuse_submit_in_app(function)
         given = check_options(function.run_options, SUBMIT)
         group = _spec_of(function, given, is_call=True).groups[0]
         keys, futures = KeyReader(function, given), []

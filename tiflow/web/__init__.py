@@ -13,9 +13,7 @@ A request to a master passes these modules in order:
 Its handlers do not read the state. They send the same requests as a gRPC client (`tiflow.rpc.api`), through
 the `MasterApi` protocol, so both APIs share their checks and their forwarding to the leader.
 
-A handler that does more than pass on a request is in the module of its subject: `jobs`, `bulk`, `attempts`, `logs`,
-`results`, `functions`, `workflows`, `events`, `cluster`, `overview`, `downloads` or `access`.
-`engine` adds the fields of the TiDB
+A handler that does more than pass on a request is in `handlers/`. `engine` adds the fields of the TiDB
 tiflow engine's API. `members` forwards requests to job masters and workers, and `dashboard` serves the files in
 static/, with the `panels` that job types add.
 """

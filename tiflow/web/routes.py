@@ -11,13 +11,13 @@ from tiflow.rpc import api
 from tiflow.spec.job_file import JobFile
 from tiflow.views.attempts import TaskAttempts
 from tiflow.views.records import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo, SecretInfo
-from tiflow.web import (
+from tiflow.web import engine
+from tiflow.web.handlers import (
     access,
     attempts,
     bulk,
     cluster,
     downloads,
-    engine,
     events,
     functions,
     jobs,

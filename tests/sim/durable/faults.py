@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import EXECUTORS, Session, World
-from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.state import commands as c
 from tiflow.sched.state.bounds import Bounds

@@ -7,7 +7,8 @@ from tiflow.replay import entry, perform
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
-from tiflow.sched.apply import jobs, step_retry, steps, tasks, unarchive
+from tiflow.sched.apply import jobs, step_retry, steps, tasks
+from tiflow.sched.apply.archiving import unarchive
 from tiflow.sched.plan import deadlocks
 from tiflow.sched.state import snapshot
 from tiflow.sched.state.grants import Grants

@@ -14,8 +14,8 @@ from tiflow.python.raised import CallFailed
 from tiflow.replay import entry
 from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.model import Placement
+from tiflow.spec.data.items import items_slice
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP, RESULT_INLINE_BYTES_MAX, GroupSpec
 
 if TYPE_CHECKING:

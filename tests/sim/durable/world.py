@@ -30,8 +30,8 @@ from tiflow.python.workflows import Arguments
 from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.machine import Machine, Reply
-from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.deadlocks import deadlock_victim
 from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms, recalled

@@ -9,7 +9,8 @@ from tiflow.master.archive.values import Values
 from tiflow.meta.archive_file import ArchiveFile, Extent
 from tiflow.meta.projector import Projector
 from tiflow.raft.consensus.core import Core
-from tiflow.sched.apply import archive, checkpoints
+from tiflow.sched.apply import checkpoints
+from tiflow.sched.apply.archiving import archive
 
 _WIPES = {"wipe": 0.005}
 _DATABASE = {"database": True, "revert_database": 0.0, "stop_database": 0.01, "clients": 0.4}

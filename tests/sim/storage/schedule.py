@@ -11,7 +11,7 @@ from tiflow.master.archive import checkpoints, values
 from tiflow.master.archive import copy as archive_copy
 from tiflow.meta import archive_file, projector, schema
 from tiflow.raft.consensus.library import Limits
-from tiflow.sched.apply import prune
+from tiflow.sched.apply.archiving import prune
 
 #: a schedule lasts only seconds
 PROJECTOR_INTERVALS = {

@@ -13,13 +13,13 @@ import pytest
 import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster
-from tiflow.python import pickler
+from tiflow.python.pickling import pickler
 from tiflow.rpc import channel
 
 CALLS = 40
 CODE = "@tiflow.task\ndef same(x): return x\n"
 COUNTING = """
-from tiflow.master.leader.task_reports import TaskReports
+from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.sessions.session import Session
 from tiflow.sched.apply import machine
 

@@ -15,7 +15,7 @@ import tiflow
 from tests.support import stores
 from tests.support.calls import start, start_map
 from tests.support.cluster import SLOWDOWN, Cluster, eventually, leader_overview
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 

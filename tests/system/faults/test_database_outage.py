@@ -23,8 +23,8 @@ from tiflow.master.archive.rows import job_row, pack_for_mirror, with_spec
 from tiflow.meta.records import JobRow
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, open_engine
 from tiflow.raft.backup import read_member
+from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import archive_of
 
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "0"))
 

@@ -11,7 +11,7 @@ from tiflow.meta.archive_file import ArchiveFile, Extent, Keep, Page
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import EventRow, JobRow
 from tiflow.sched.query.blobs import Use
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob
 
 JOBS = 20_000

@@ -16,9 +16,9 @@ from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.many_jobs import COPIES, ROWS
 from tests.system.security import probe
 from tiflow.rpc import api
-from tiflow.spec.apps import AppFunction, AppVersion
-from tiflow.spec.blobs import Part
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.blobs import Part
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.deployed.apps import AppFunction, AppVersion
 from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Python, Selector
 from tiflow.views.job_filter import JobFilter
 

@@ -20,7 +20,7 @@ from tests.system.security.target import TIMEOUT_S, Target
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
 
 SESSION = "/tiflow.internal.Sessions/Session"

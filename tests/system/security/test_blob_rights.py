@@ -16,7 +16,7 @@ from tests.system.security.test_rights import Callers
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import holder_call
 from tiflow.security.tls import open_channel
-from tiflow.spec.blobs import Part, Route
+from tiflow.spec.data.blobs import Part, Route
 from tiflow.spec.model import Blob
 
 

@@ -28,7 +28,7 @@ from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
-from tiflow.spec.apps import AppVersion
+from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.v1 import tiflow_pb2 as public
 

@@ -11,6 +11,7 @@ from tiflow.cli.common.job_file import errors_name
 from tiflow.client.submission import check
 from tiflow.errors import InvalidArgument
 from tiflow.framework import JobMaster, types
+from tiflow.spec.data.sources import with_items
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import (
     After,
@@ -25,7 +26,6 @@ from tiflow.spec.model import (
     Ulimits,
 )
 from tiflow.spec.parse import parse_selector
-from tiflow.spec.sources import with_items
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

@@ -20,7 +20,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.status import trailing_metadata
-from tiflow.spec.blobs import Kept
+from tiflow.spec.data.blobs import Kept
 from tiflow.spec.model import JobSpec
 from tiflow.views.records import (
     Ended,

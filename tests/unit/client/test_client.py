@@ -29,8 +29,9 @@ from tiflow.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from tiflow.python import calls, running, script, versions
+from tiflow.python import calls, running, versions
 from tiflow.python.encoding import POSITION_BYTES
+from tiflow.python.pickling import script
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import why_no_output

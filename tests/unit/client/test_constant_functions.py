@@ -6,8 +6,9 @@ from types import ModuleType
 import pytest
 
 from tiflow.exec.worker.calls import Calls
-from tiflow.python import calls, pickler, script
-from tiflow.python.constant_functions import snapshot_of
+from tiflow.python import calls
+from tiflow.python.pickling import pickler, script
+from tiflow.python.pickling.constant_functions import snapshot_of
 
 SCRIPT = """
 import math, sys, tiflow

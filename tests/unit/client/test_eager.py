@@ -138,3 +138,4 @@ def test_submit_follows_the_rules_of_a_cluster(monkeypatch: pytest.MonkeyPatch):
         monkeypatch.setenv("TIFLOW_APP", "shop")
         with pytest.raises(FailedPrecondition, match=r"write echo\.start"):
             echo.submit(1)
+        assert tiflow.task(lambda: echo.submit(1).result()).start().result() == 1

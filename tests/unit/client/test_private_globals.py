@@ -7,7 +7,7 @@ from tiflow.errors import redact
 
 SCRIPT = """
 import json, pickle, sys
-from tiflow.python import pickler
+from tiflow.python.pickling import pickler
 password = "-".join(["not", "for", "the", "cluster"])
 LIMIT = "named-in-a-string"
 class Settings:
@@ -44,7 +44,7 @@ def test_a_secret_in_the_fragment_of_a_url_is_masked():
 
 LOOK_UPS = """
 import importlib, logging.config, pickle, shelve as store
-from tiflow.python import pickler
+from tiflow.python.pickling import pickler
 class Model:
     def describe(self): return "literal-of-the-class"
 class Settings: pass

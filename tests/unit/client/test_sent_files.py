@@ -19,10 +19,10 @@ from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import unpacking
 from tiflow.exec.prepare.task_files import TaskFiles
-from tiflow.spec import packs
-from tiflow.spec.items import items_encode
+from tiflow.spec.data import packs
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.data.packs import Entry
 from tiflow.spec.model import Attachment, Blob, Command, Files, GroupSpec, Python, Work
-from tiflow.spec.packs import Entry
 
 
 class Hashes:

@@ -18,10 +18,10 @@ from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
 from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.archiving.prune import archive_of, prunable
+from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import archive_of, prunable
-from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.plan.duties import due, due_timers
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
@@ -116,7 +116,8 @@ from tiflow.sched.state.model import (
 )
 from tiflow.sched.state.schema import PLAIN_TABLES
 from tiflow.sched.state.snapshot import Head
-from tiflow.spec.apps import AppFunction, AppVersion, Timing
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, Timing
+from tiflow.spec.deployed.signatures import KEYWORD_ONLY, Hint, Parameter, RecordField
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate
 from tiflow.spec.model import (
     RUN_ALONE,
@@ -140,7 +141,6 @@ from tiflow.spec.model import (
     Ulimits,
 )
 from tiflow.spec.record import Record
-from tiflow.spec.signatures import KEYWORD_ONLY, Hint, Parameter, RecordField
 from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head

@@ -3,7 +3,7 @@
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.census import Census
 from tiflow.sched.state.commit import State
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Blob
 
 ONE, GONE, ARRIVING = (Key("p", Blob(str(number) * 64, 10**number)) for number in range(3))

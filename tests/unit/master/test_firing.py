@@ -13,7 +13,7 @@ from tiflow.master.replica.proposer import Proposer
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import PutSchedule, RegisterExecutor, SetProject
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 RETRY = RetryPolicy(1, 1.0, 1.0, 1.0, 0.0)

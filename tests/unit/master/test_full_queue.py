@@ -12,8 +12,8 @@ from tests.unit.master.test_proposer import FixedClock, LoneRaft
 from tiflow.config.master import MasterConfig
 from tiflow.config.units import Duration
 from tiflow.errors import ResourceExhausted, Unavailable
+from tiflow.master.leader.executors.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.leader.leader import Leader
-from tiflow.master.leader.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.replica import proposer as module
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.sessions.session import UNSENT_BYTES_MAX, Session
@@ -296,7 +296,7 @@ async def test_a_bug_in_rebalancing_does_not_end_the_term(monkeypatch: pytest.Mo
 
 
 async def test_a_bug_in_the_handling_of_a_report_closes_only_that_session(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.master.leader.task_reports.task_event", Mock(side_effect=KeyError("a bug")))
+    monkeypatch.setattr("tiflow.master.leader.executors.task_reports.task_event", Mock(side_effect=KeyError("a bug")))
     stage = await Stage().begin(1)
     leading = stage.tasks[0]
 

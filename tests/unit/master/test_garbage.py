@@ -35,7 +35,7 @@ from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import PlaceTasks, SubmitJob, TaskEvents
 from tiflow.sched.state.model import JobState, Placement
 from tiflow.spec import selectors
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
 from tiflow.spec.validate import check_job
 

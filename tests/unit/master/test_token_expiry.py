@@ -13,7 +13,7 @@ from tiflow.sched.state.commands import AddToken
 from tiflow.sched.state.model import Access, AccessToken
 from tiflow.security.principal import USER, Principal
 from tiflow.spec.model import DAY_MS
-from tiflow.web.access import TokenSettings
+from tiflow.web.handlers.access import TokenSettings
 
 ADA = AccessToken("a", b"", "ada", "viewer", created_at_ms=DAY_MS, expires_at_ms=91 * DAY_MS)
 ADMIN, OTHER = Principal(USER, "ops", "admin"), Principal(USER, "bob", "viewer")

@@ -5,7 +5,7 @@ from typing import Any
 
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.routes import Router
-from tiflow.spec.blobs import Route
+from tiflow.spec.data.blobs import Route
 
 EXECUTOR = Route("uid", "e:1")
 

@@ -20,7 +20,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
 )
 from tiflow.spec import names
-from tiflow.spec.apps import AppFunction, AppVersion, Timing
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, Timing
 from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec, Python
 
 LATER_MS = 1 << 50

@@ -16,8 +16,8 @@ from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.archive.rows import pack_archive
 from tiflow.master.views.schedules import schedule_info
 from tiflow.meta.queries import unpack_archive
-from tiflow.sched.apply import unarchive
-from tiflow.sched.apply.prune import archive_of, prunable
+from tiflow.sched.apply.archiving import unarchive
+from tiflow.sched.apply.archiving.prune import archive_of, prunable
 from tiflow.sched.apply.submissions import parse_token
 from tiflow.sched.state import commands
 from tiflow.sched.state.commit import State

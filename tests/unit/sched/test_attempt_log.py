@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.state.attempt_log import add_steps, last_steps, steps_of, steps_of_task
 from tiflow.sched.state.commands import CancelJob, DeleteJob
 from tiflow.sched.state.model import AttemptLog, Job, TaskStep

@@ -14,10 +14,10 @@ from tiflow.sched.apply.calls import REBIND_JOBS_MAX, due_rebinds
 from tiflow.sched.state.commands import CancelJob, DeployApp, RetryTasks, SubmitJob
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Principal
-from tiflow.spec.apps import AppFunction, AppVersion
-from tiflow.spec.call_options import with_caller_options
-from tiflow.spec.calls import called_group, version_of
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.deployed.apps import AppFunction, AppVersion
+from tiflow.spec.deployed.call_options import with_caller_options
+from tiflow.spec.deployed.calls import called_group, version_of
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python
 from tiflow.spec.validate import check_job

@@ -37,7 +37,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Job, JobState, Saved
 from tiflow.sched.state.quota import Level, shortage
-from tiflow.spec.calls import version_of
+from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.limits import LimitSpec, LimitUse, Rate, limit_id
 from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec
 from tiflow.spec.steps import SIGNAL, Need, StepSpec

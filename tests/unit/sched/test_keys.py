@@ -23,7 +23,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
 )
 from tiflow.sched.state.model import Job
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.keys import derive_key, first_fence
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 

@@ -7,8 +7,8 @@ from msgspec import msgpack
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.plan.duties import due
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.tasks import results, tasks

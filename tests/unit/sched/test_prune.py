@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, START_MS, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched.apply import prune
 from tiflow.sched.apply.admission import BOUNDS
+from tiflow.sched.apply.archiving import prune
+from tiflow.sched.apply.archiving.prune import archive_of, prunable
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import archive_of, prunable
 from tiflow.sched.query.tasks import job_state, results, tasks
 from tiflow.sched.state.commands import (
     AddGroup,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import ResourceExhausted
-from tiflow.sched.apply.prune import prunable
+from tiflow.sched.apply.archiving.prune import prunable
 from tiflow.sched.plan.duties import due_wakes
 from tiflow.sched.plan.explain import explain
 from tiflow.sched.state.bounds import Bounds

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.unit.sched.support import Cluster
 from tiflow.sched.plan.rebalance import members_per_executor, search_worker_to_move
 from tiflow.sched.state.commands import StartWorkers, SubmitJob
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, JobSpec, PlacementPolicy
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.sched.apply.archiving.prune import prunable
 from tiflow.sched.apply.checkpoints import COPIED, is_garbage
-from tiflow.sched.apply.prune import prunable
 from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commands import (
     FORMAT,

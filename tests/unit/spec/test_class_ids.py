@@ -2,7 +2,7 @@
 
 from weakref import WeakValueDictionary
 
-from tiflow.python import classes, pickler
+from tiflow.python.pickling import classes, pickler
 
 
 class Changing(WeakValueDictionary[str, type]):

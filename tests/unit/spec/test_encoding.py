@@ -18,7 +18,7 @@ from tiflow.cli.job.results import write_results
 from tiflow.client.results import Result
 from tiflow.python import calls
 from tiflow.python.encoding import NoJson, decode_plain, encode_plain
-from tiflow.web.results import as_json
+from tiflow.web.handlers.results import as_json
 
 
 class Level(enum.IntEnum):

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from msgspec import msgpack
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec import items
-from tiflow.spec.items import items_encode, items_slice
+from tiflow.spec.data import items
+from tiflow.spec.data.items import items_encode, items_slice
 from tiflow.spec.model import ITEMS_PER_BLOCK
 
 

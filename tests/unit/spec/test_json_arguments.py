@@ -13,7 +13,7 @@ import pytest
 
 from tiflow.errors import InvalidArgument
 from tiflow.python.signatures import from_json, parameters_of
-from tiflow.spec.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec.deployed.json_arguments import convert_arguments, parse_arguments
 
 
 class Color(enum.Enum):

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from tiflow.client.submission import check
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 

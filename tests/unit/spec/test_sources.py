@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.data.sources import read_items, with_items
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec
-from tiflow.spec.sources import read_items, with_items
 from tiflow.spec.validate import check_job
 
 
@@ -36,7 +36,7 @@ def test_patterns_match_as_in_the_standard_library(tmp_path: Path):
 
 
 def test_a_search_that_finds_nothing_ends_at_its_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.spec.sources.monotonic", count().__next__)
+    monkeypatch.setattr("tiflow.spec.data.sources.monotonic", count().__next__)
     for name in "ab":
         (tmp_path / name).symlink_to(".")
     with pytest.raises(InvalidArgument, match="the search took more than 100 s"):

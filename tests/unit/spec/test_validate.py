@@ -11,8 +11,8 @@ from msgspec.structs import fields, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.rpc.api import SubmitJob, decode_request, encode
+from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import (
     MEMBER_RETRY,

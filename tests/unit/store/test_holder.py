@@ -26,7 +26,7 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.commands import CancelJob, SubmitJob
 from tiflow.sched.state.model import History, Job
-from tiflow.spec.blobs import Key, Orders, Part
+from tiflow.spec.data.blobs import Key, Orders, Part
 from tiflow.spec.model import Attachment, Blob, Command, GroupSpec, JobSpec
 from tiflow.store.files import BlobFiles, Incoming, histories_in
 from tiflow.store.holder import Holder

@@ -11,11 +11,11 @@ import pytest
 from tiflow.errors import MASK, InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.views.records import JobInfo, JobPage
-from tiflow.web import bulk, jobs, results
-from tiflow.web.downloads import read_executor
 from tiflow.web.engine import EngineJob, job_view, spec_of
 from tiflow.web.guard import SiteGuard
-from tiflow.web.jobs import DryRun
+from tiflow.web.handlers import bulk, jobs, results
+from tiflow.web.handlers.downloads import read_executor
+from tiflow.web.handlers.jobs import DryRun
 from tiflow.web.route import Call, has_too_many_values
 
 

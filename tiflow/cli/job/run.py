@@ -155,7 +155,7 @@ def _command_tree(argv: list[str], sets: Sequence[str]) -> dict[str, Any]:
 
 def _with_items(described: JobSpec) -> JobSpec:
     """Read the items of a job. Warn about groups without tasks, because a misspelled pattern matches nothing."""
-    from tiflow.spec.sources import with_items
+    from tiflow.spec.data.sources import with_items
 
     spec = with_items(described)
     for group, ready in zip(described.groups, spec.groups, strict=True):

@@ -1,4 +1,4 @@
-"""Deploys and manages apps: `client.apps`. `tiflow.spec.apps` has the records, and decision 68 the reasons.
+"""Deploys and manages apps: `client.apps`. `tiflow.spec.deployed.apps` has the records, and decision 68 the reasons.
 
 A deploy (`manager.Apps.deploy`) takes these steps:
 

@@ -13,9 +13,9 @@ from tiflow.python.discovery import Description, Found
 from tiflow.python.raised import remote_traceback
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.spec.apps import AppVersion
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.failures import describe_with_notes
-from tiflow.spec.items import items_encode
 from tiflow.spec.model import JobSpec, Millis, Python
 from tiflow.spec.selectors import can_match, matches
 

@@ -15,8 +15,9 @@ from tiflow.client.shipping import inputs, ship, working_dir
 from tiflow.client.shipping.packing import Packer, Source
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.spec import packs, placeholders
-from tiflow.spec.apps import VERSION_ID_CHARS, AppVersion
+from tiflow.spec import placeholders
+from tiflow.spec.data import packs
+from tiflow.spec.deployed.apps import VERSION_ID_CHARS, AppVersion
 from tiflow.spec.model import Files, GroupSpec, Python
 from tiflow.spec.options import with_call_options
 

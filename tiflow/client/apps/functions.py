@@ -14,9 +14,9 @@ from tiflow.errors import InvalidArgument
 from tiflow.python.discovery import Found
 from tiflow.python.encoding import ARGUMENTS
 from tiflow.python.workflows import Arguments
-from tiflow.spec.apps import AppFunction, Timing
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.deployed.apps import AppFunction, Timing
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
-from tiflow.spec.items import items_encode
 from tiflow.spec.job_file import with_job_options
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, START, check_options, with_call_options

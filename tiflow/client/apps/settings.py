@@ -9,7 +9,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.toml import read_toml, suggest
 from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
-from tiflow.spec.apps import check_app_name
+from tiflow.spec.deployed.apps import check_app_name
 from tiflow.spec.options import START, check_options
 
 FILE_NAME = "pyproject.toml"

@@ -26,12 +26,12 @@ from tiflow.client.outcomes import Outcome, OutcomeReader
 from tiflow.client.shipping.refs import Attachments, Ref, of_outcome
 from tiflow.client.submission import usable_slots
 from tiflow.errors import Canceled, FailedPrecondition, Rejected, ResourceExhausted, TiflowError, Unavailable
-from tiflow.python import pickler
 from tiflow.python.encoding import call_item
+from tiflow.python.pickling import pickler
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
-from tiflow.spec.blobs import ResultFile
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.blobs import ResultFile
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import POOL_BYTES_MAX, POOL_GROUPS_MAX, SPEC_BYTES_MAX, GroupSpec, JobSpec
 from tiflow.views.records import JobUpdate, PoolInfo

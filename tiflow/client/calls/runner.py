@@ -16,8 +16,9 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
-from tiflow.python import calls, pickler
+from tiflow.python import calls
 from tiflow.python.limits import KeyReader, with_own_limit
+from tiflow.python.pickling import pickler
 from tiflow.python.runner import Arguments, Function, callable_of, name_of, refuse_submit_in_app
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.names import project_in

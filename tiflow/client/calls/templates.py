@@ -17,7 +17,7 @@ from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import calls, running, versions
 from tiflow.python.specs import current_directory, dependent_group, group_spec
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, GroupSpec, Program, Python
 from tiflow.spec.options import with_call_options

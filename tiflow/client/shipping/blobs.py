@@ -26,7 +26,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.rpc.to_executors import ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.blobs import PART_BYTES, Kept, Part, ResultFile, Route
+from tiflow.spec.data.blobs import PART_BYTES, Kept, Part, ResultFile, Route
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
 
 #: returns `size` bytes of a blob from an offset on: read(offset, size)

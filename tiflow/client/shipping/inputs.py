@@ -14,9 +14,10 @@ from msgspec import Raw, msgpack
 from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.packing import Source, file_source
 from tiflow.python.encoding import CALL, POSITION_BYTES
-from tiflow.spec import packs, placeholders
+from tiflow.spec import placeholders
+from tiflow.spec.data import packs
+from tiflow.spec.data.items import item_text
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.items import item_text
 from tiflow.spec.model import TASK_FILES_MAX, Files, GroupSpec
 
 FILES_MAX = 1_000_000  #: inputs of all tasks of a group that depend on the task

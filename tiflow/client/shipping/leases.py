@@ -14,7 +14,7 @@ from tiflow.base.threads import OwnThread
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
-from tiflow.spec.blobs import BLOBS_PER_REQUEST
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 
 RENEWALS = 6  #: per duration of a lease; a new leader must hear of it within one
 END_S_MAX = 1.0  #: for the request that ends leases; else they expire

@@ -1,4 +1,4 @@
-"""Puts files of this machine into packs (`tiflow.spec.packs`), and adds these to an upload."""
+"""Puts files of this machine into packs (`tiflow.spec.data.packs`), and adds these to an upload."""
 
 import os
 import sys
@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.spec import packs
+from tiflow.spec.data import packs
+from tiflow.spec.data.packs import COPIED_BYTES_MAX, Entry
 from tiflow.spec.model import ATTACHMENTS_MAX, Attachment, Blob
-from tiflow.spec.packs import COPIED_BYTES_MAX, Entry
 
 #: The inputs of adjacent tasks share a pack until it has this size or this many entries. An executor fetches whole
 #: packs, so they grow only if there would be more than PACKS_MAX.

@@ -12,8 +12,9 @@ from tiflow.base import terminal
 from tiflow.base.startup import Deferred
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
-from tiflow.python import calls, future, packing, pickler
-from tiflow.python.packing import Package
+from tiflow.python import calls, future
+from tiflow.python.pickling import packing, pickler
+from tiflow.python.pickling.packing import Package
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
 

@@ -18,7 +18,8 @@ from tiflow.client.shipping.packing import Packer, Source
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
-from tiflow.spec import packs, placeholders
+from tiflow.spec import placeholders
+from tiflow.spec.data import packs
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Command, Files, GroupSpec, Python, Work
 from tiflow.spec.validate import check_files

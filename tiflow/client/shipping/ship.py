@@ -10,8 +10,8 @@ from tiflow.client.shipping import program
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
 from tiflow.client.shipping.uploads import Upload
 from tiflow.python import code
+from tiflow.spec.data.items import paginate
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.items import paginate
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
 from tiflow.spec.packages import files_of
 from tiflow.spec.validate import check_group

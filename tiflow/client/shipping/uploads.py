@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Self
 from tiflow.client.shipping.blobs import Blobs, Read
 from tiflow.client.shipping.leases import Lease
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.spec.blobs import BLOBS_PER_REQUEST
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST
 from tiflow.spec.model import Blob
 
 ALONE_BYTES = 8 << 20  #: a larger blob is sent at once. Smaller ones are copied, and sent together

@@ -18,7 +18,7 @@ from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.packing import Source, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
-from tiflow.spec import packs
+from tiflow.spec.data import packs
 from tiflow.spec.field_errors import InvalidField
 
 FILES_MAX = 10_000  #: each command copies them

@@ -13,8 +13,9 @@ from tiflow.client.job import Job
 from tiflow.client.shipping import program
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
-from tiflow.python import calls, classes, code, running, versions, workflows
-from tiflow.python.reducers import without_script_directory
+from tiflow.python import calls, code, running, versions, workflows
+from tiflow.python.pickling import classes
+from tiflow.python.pickling.reducers import without_script_directory
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.specs import current_directory, group_spec
 from tiflow.python.workflows import Arguments, job_arguments

@@ -6,8 +6,8 @@ from typing import TypeAlias, TypeGuard
 from msgspec import Raw, Struct
 
 from tiflow.exec.agent.mask import Mask
+from tiflow.spec.data.packs import Pack
 from tiflow.spec.model import GroupSpec, KeptResult, Result
-from tiflow.spec.packs import Pack
 
 
 class Assignment(Struct, frozen=True):

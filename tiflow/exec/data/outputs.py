@@ -15,7 +15,7 @@ from typing import BinaryIO, TypedDict
 from tiflow.exec.data import layout
 from tiflow.exec.data.unpacking import end_ns, is_unchanged
 from tiflow.exec.linux.trees import make_writable, open_regular
-from tiflow.spec.packs import BYTECODE_DIR
+from tiflow.spec.data.packs import BYTECODE_DIR
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files

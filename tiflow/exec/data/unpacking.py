@@ -16,8 +16,8 @@ from itertools import groupby
 from typing import TypeAlias
 
 from tiflow.base.files import memory_file
-from tiflow.spec import packs
-from tiflow.spec.packs import Entry
+from tiflow.spec.data import packs
+from tiflow.spec.data.packs import Entry
 
 Packed: TypeAlias = tuple[str, Entry]  #: the path of a pack, and one of its entries
 

@@ -13,8 +13,8 @@ from tiflow.exec.data import outputs
 from tiflow.exec.guardian import protocol
 from tiflow.exec.linux.trees import open_regular, remove_tree
 from tiflow.exec.worker import env_entry
+from tiflow.spec.data.sources import read_items
 from tiflow.spec.model import SPEC_BYTES_MAX
-from tiflow.spec.sources import read_items
 
 SEARCH_ITEMS_S_MAX = 8.0  #: for one `items-glob`; the leader waits for 10 s
 REPLY_BYTES_MAX = 16 * SPEC_BYTES_MAX  #: JSON needs up to 12 bytes for a character

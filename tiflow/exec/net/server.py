@@ -25,7 +25,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.security.tls import Tls
-from tiflow.spec.items import items_encode
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.rules import check_id
 from tiflow.store.local import Store
 from tiflow.views.diagnosis import HISTORIES_MAX

@@ -36,7 +36,7 @@ from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import is_ours
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.tls import open_aio_channel
-from tiflow.spec.calls import OUTDATED
+from tiflow.spec.deployed.calls import OUTDATED
 from tiflow.spec.rules import check_id
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s

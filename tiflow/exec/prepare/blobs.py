@@ -19,9 +19,9 @@ from tiflow.exec.data import layout, outputs
 from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.pages import Pages
 from tiflow.rpc import api
-from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key, ResultFile
+from tiflow.spec.data.items import check_values
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.items import check_values
 from tiflow.spec.model import Command
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder

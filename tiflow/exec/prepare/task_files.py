@@ -25,10 +25,10 @@ from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.earlier_outputs import EarlierGroup, Lost, Output
 from tiflow.exec.prepare.step import STEP_ERRORS, bugs_fail_tasks
-from tiflow.spec import packs
+from tiflow.spec.data import packs
+from tiflow.spec.data.packs import Entry, Pack
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
-from tiflow.spec.packs import Entry, Pack
 
 WAIT_S_MAX = 20.0  #: time without progress after which files count as lost: an executor may be restarting
 RETRY_S = 0.5

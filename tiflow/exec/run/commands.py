@@ -24,8 +24,8 @@ from tiflow.exec.linux.procs import now
 from tiflow.exec.run.programs import Outcome, ProgramDriver, ProgramProcess
 from tiflow.exec.worker import task_paths
 from tiflow.spec import placeholders
+from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import cut
-from tiflow.spec.items import item_text
 from tiflow.spec.model import EXECUTOR_FAULT, Command, Result
 
 COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together

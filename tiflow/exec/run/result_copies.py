@@ -15,7 +15,7 @@ from tiflow.exec.agent.actions import Assignment, Perform
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.rpc import api
-from tiflow.spec.blobs import ResultFile
+from tiflow.spec.data.blobs import ResultFile
 from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult
 from tiflow.spec.steps import StepRequest

@@ -8,9 +8,10 @@ from typing import Any, TypeAlias
 
 from msgspec import msgpack
 
-from tiflow.python import calls, hints, initializer, packing, pickler, script
-from tiflow.python.constant_functions import Snapshot
+from tiflow.python import calls, hints
 from tiflow.python.encoding import CALL, POSITION_BYTES
+from tiflow.python.pickling import initializer, packing, pickler, script
+from tiflow.python.pickling.constant_functions import Snapshot
 from tiflow.python.raised import InitializerFailed
 from tiflow.python.running import importing
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of

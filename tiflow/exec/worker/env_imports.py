@@ -33,7 +33,7 @@ def load_beside(present: Mapping[str, ModuleType], own_path: Sequence[str]) -> N
     """Like `separate`, in a process that may have imported modules of the job. `sys.path` must be `own_path`."""
     for name in filter(_is_private, present):
         del sys.modules[name]
-    import_module("tiflow.python.pickler")
+    import_module("tiflow.python.pickling.pickler")
     separate(own_path, keep=lambda name: name in present)
     sys.modules.update({name: module for name, module in present.items() if _is_private(name)})
 
@@ -57,7 +57,7 @@ def separate(own_path: Sequence[str], keep: Callable[[str], bool] = lambda name:
     # pickle finds functions by their names, and these are now the job's
     for name, value in vars(_private[_IN_PICKLES]).items():
         if isinstance(value, FunctionType) and value.__module__ == _IN_PICKLES:
-            value.__module__, value.__qualname__ = "tiflow.python.pickler", f"{_IN_PICKLES}.{name}"
+            value.__module__, value.__qualname__ = "tiflow.python.pickling.pickler", f"{_IN_PICKLES}.{name}"
     sys.meta_path.insert(0, _TiflowFinder())
     sys.meta_path.append(_Lender(own_path))
 

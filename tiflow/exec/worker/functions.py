@@ -14,13 +14,14 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.mask import Mask
 from tiflow.exec.worker.modules import Modules, shadowed
 from tiflow.exec.worker.pages import Pages
-from tiflow.python import code, hints, packing
+from tiflow.python import code, hints
 from tiflow.python.encoding import ARGUMENTS, CALL, JSON, SCALARS, encode_plain, json_text_of
+from tiflow.python.pickling import packing
 from tiflow.python.runner import check_named
 from tiflow.python.running import Attempt, Process, importing, run
+from tiflow.spec.data.packs import Pack
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
-from tiflow.spec.packs import Pack
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.calls import Arguments, Calls

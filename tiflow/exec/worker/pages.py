@@ -5,8 +5,8 @@ from functools import lru_cache
 
 from msgspec import Raw
 
+from tiflow.spec.data.items import decode_page
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.items import decode_page
 from tiflow.spec.model import GroupSpec
 
 CACHED = 2

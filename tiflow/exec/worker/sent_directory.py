@@ -22,7 +22,7 @@ from tiflow.exec.linux.trees import make_work_dir
 from tiflow.exec.worker.functions import Batch
 from tiflow.exec.worker.resources import remove
 from tiflow.python import running
-from tiflow.spec import packs
+from tiflow.spec.data import packs
 
 _CHANGES = 0xFCE  #: all events of inotify except those of reading
 

@@ -30,8 +30,9 @@ from tiflow.exec.data.results import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import functions, main, streams
 from tiflow.exec.worker import shared_protocol as protocol
-from tiflow.python import event_loop, progress, running, script
+from tiflow.python import event_loop, progress, running
 from tiflow.python.exiting import exit_code, exit_process
+from tiflow.python.pickling import script
 from tiflow.python.runner import check_async, name_of
 from tiflow.spec.failures import cut
 from tiflow.spec.keys import item_key

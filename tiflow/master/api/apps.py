@@ -14,8 +14,8 @@ from tiflow.sched.state.commands import DeleteApp, DeployApp, ScheduleStart
 from tiflow.sched.state.draft import Draft
 from tiflow.security.principal import Caller
 from tiflow.spec import names
-from tiflow.spec.apps import AppFunction, AppVersion, schedule_name
 from tiflow.spec.cron import next_fire_ms, normalize
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.job_file import in_project
 from tiflow.spec.rules import check_fields

@@ -18,14 +18,14 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.master.api.tickets import TicketService
+from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.query.blobs import result_blobs
 from tiflow.sched.state.model import Placement
 from tiflow.security.principal import EXECUTOR, SUBMITTER, Caller
-from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
+from tiflow.spec.data.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT, ERROR_CHARS_MAX
 from tiflow.store.holder import READ_S_MAX, Holder
 

@@ -16,10 +16,11 @@ from tiflow.rpc import api
 from tiflow.sched.apply.apps import find_app
 from tiflow.sched.state.tables import Tables
 from tiflow.security.principal import Caller
-from tiflow.spec import calls, names
-from tiflow.spec.apps import AppFunction, deployed_work
-from tiflow.spec.call_options import argument_keys, with_caller_options
-from tiflow.spec.json_arguments import convert_arguments, parse_arguments
+from tiflow.spec import names
+from tiflow.spec.deployed import calls
+from tiflow.spec.deployed.apps import AppFunction, deployed_work
+from tiflow.spec.deployed.call_options import argument_keys, with_caller_options
+from tiflow.spec.deployed.json_arguments import convert_arguments, parse_arguments
 from tiflow.spec.model import Call, JobSpec
 from tiflow.views.records import JobInfo
 

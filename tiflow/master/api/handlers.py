@@ -3,6 +3,11 @@
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
+from tiflow.master.api.access.joining import JoinService
+from tiflow.master.api.access.open_join import OpenJoinService
+from tiflow.master.api.access.secrets import SecretService
+from tiflow.master.api.access.tickets import TicketService
+from tiflow.master.api.access.tokens import TokenService
 from tiflow.master.api.apps import AppService
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
@@ -10,21 +15,16 @@ from tiflow.master.api.calls import CallService
 from tiflow.master.api.executors import ExecutorService
 from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import JobService
-from tiflow.master.api.joining import JoinService
 from tiflow.master.api.limits import LimitService
 from tiflow.master.api.masters import MasterService
 from tiflow.master.api.members import MemberService
-from tiflow.master.api.open_join import OpenJoinService
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.api.pools import PoolService
 from tiflow.master.api.projects import ProjectService
 from tiflow.master.api.read_relay import ReadRelay
 from tiflow.master.api.schedules import ScheduleService
-from tiflow.master.api.secrets import SecretService
 from tiflow.master.api.status import StatusService
 from tiflow.master.api.storage import StorageService
-from tiflow.master.api.tickets import TicketService
-from tiflow.master.api.tokens import TokenService
 from tiflow.master.auth.audit import AuditService
 from tiflow.master.context import Context
 from tiflow.master.events.event_log import EventLog

@@ -11,7 +11,7 @@ from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.sessions.leases import margin_s
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import api
-from tiflow.sched.apply.prune import has_had_jobs
+from tiflow.sched.apply.archiving.prune import has_had_jobs
 from tiflow.sched.state.commands import (
     FORMAT,
     SetHold,

@@ -7,9 +7,9 @@ from itertools import chain, islice
 
 from tiflow.base import terminal
 from tiflow.daemon.pacing import in_slices
+from tiflow.master.api.access.open_join import OpenJoinService
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.jobs import JobService
-from tiflow.master.api.open_join import OpenJoinService
 from tiflow.master.api.storage import StorageService
 from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.context import Context

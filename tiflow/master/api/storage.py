@@ -32,7 +32,7 @@ from tiflow.rpc import api
 from tiflow.sched.query.blobs import deployed
 from tiflow.sched.state.commands import ReleaseFiles
 from tiflow.security.principal import Caller
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 
 RELEASE_S = 2.0
 

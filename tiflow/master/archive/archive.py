@@ -19,16 +19,16 @@ from tiflow.master.archive.rows import event_rows
 from tiflow.master.replica.proposer import Proposer
 from tiflow.meta.archive_file import ArchiveFile, Keep
 from tiflow.meta.queries import History
+from tiflow.sched.apply.archiving.prune import PRUNE_MAX, prunable
+from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.checkpoints import has_inherited
 from tiflow.sched.apply.machine import HANDLERS, Machine
-from tiflow.sched.apply.prune import PRUNE_MAX, prunable
-from tiflow.sched.apply.unarchive import unarchive_commands
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.commands import AnyCommand, DeleteArchived, ExpireArchived, PruneJobs, UnarchiveJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import ArchivedJob, Job, job_state
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Millis
 from tiflow.spec.names import shown
 from tiflow.views.records import EventPage, JobEvent

@@ -47,7 +47,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange
 from tiflow.sched.state.model import History
 from tiflow.security.files import write_file
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.store.files import BlobFiles, Incoming
 
 PART: Final = b"TIFPART1"

@@ -17,7 +17,7 @@ from tiflow.rpc.to_peers import Channels
 from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.commit import State
 from tiflow.security.tls import Credentials
-from tiflow.spec.blobs import PART_BYTES, Key, Route
+from tiflow.spec.data.blobs import PART_BYTES, Key, Route
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import READ_S_MAX
 

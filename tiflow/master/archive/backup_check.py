@@ -9,7 +9,7 @@ from tiflow.base import terminal
 from tiflow.sched.query.blobs import Use, deployed, deployed_blobs, job_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import App, Job, Schedule, group_spec
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import KeptResult, Result, decode_results
 

@@ -25,9 +25,9 @@ from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.queries import unpack_archive
 from tiflow.meta.records import Batch, JobVersion, Position
+from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.checkpoints import COPIED, has_inherited
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, History, Job, JobEvents, Saved
 from tiflow.sched.state.tables import Tables

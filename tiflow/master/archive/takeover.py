@@ -25,9 +25,9 @@ from tiflow.meta.records import JobRow
 from tiflow.meta.schema import UnknownSchema
 from tiflow.meta.tables import reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
+from tiflow.sched.apply.archiving.prune import has_had_jobs
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.prune import has_had_jobs
 from tiflow.sched.state.commands import CancelJob, PlaceTasks, PruneJobs, RestoreJob, WriteCheckpoints
 from tiflow.sched.state.model import JobState
 from tiflow.spec.follow_ups import all_groups

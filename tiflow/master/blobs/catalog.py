@@ -15,7 +15,7 @@ from tiflow.errors import ResourceExhausted
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.quota import Level, check_quota
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, Key
 from tiflow.spec.model import Blob
 from tiflow.spec.steps import Need
 

@@ -8,7 +8,7 @@ from msgspec import Struct
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.sched.state.commit import State
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 
 #: a blob is `degraded` if it has too few copies, and `lost` if no running holder has one
 RISKS = ("lost", "degraded")

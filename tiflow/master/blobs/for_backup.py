@@ -16,7 +16,7 @@ from tiflow.rpc.to_peers import Channels
 from tiflow.sched.query.blobs import Use, deployed_blobs, job_blobs, template_blobs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import App, Job, Schedule
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 
 HOLDERS_WAIT_S = 0.1
 

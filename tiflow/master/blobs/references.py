@@ -14,7 +14,7 @@ from tiflow.master.replica.replica import Replica
 from tiflow.sched.query.blobs import Use, needed_blobs
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.quota import data_quota
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.model import Millis
 
 log = structlog.get_logger()

@@ -29,7 +29,7 @@ from tiflow.rpc import api
 from tiflow.sched.query.blobs import Use
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.quota import data_quota
-from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
+from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Blob
 from tiflow.store.holder import machine

@@ -7,16 +7,14 @@ From the state to the executors:
 
     scheduling_loop.py   the main loop: proposes whatever is due, and then places tasks
     schedules.py         fires schedules; `items.py` reads their input files from an executor
+    releaser.py          lets the planner see delayed and queued jobs when their turn is near
     placement.py         asks `tiflow.sched.plan` where tasks should run, and commits the plan
     dispatch.py          sends committed placements, revocations and deletions to the executors
     rebalancing.py       moves the members of long-running jobs to executors that have joined
 
 From the executors to the state:
 
-    registration.py      admits an executor and opens its session
-    session_reader.py    reads the session, and passes most messages to the next five modules
-    executor_leases.py   renews a lease for each heartbeat, and declares an executor lost when its lease expires
-    task_reports.py      commits the starts and ends of tasks, and acknowledges them
+    executors/           reads the sessions, renews and expires leases, and commits the ends of tasks
     steps.py             answers the processes of workflows
     members.py           keeps the status of job masters and workers
     progress.py          keeps the progress that tasks report

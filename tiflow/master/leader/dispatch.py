@@ -28,8 +28,8 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Deleted, Group, Job, Placement, group_spec
 from tiflow.security.principal import STRANGER, Caller
-from tiflow.spec.calls import OUTDATED, app_key, version_of
-from tiflow.spec.items import items_slice
+from tiflow.spec.data.items import items_slice
+from tiflow.spec.deployed.calls import OUTDATED, app_key, version_of
 from tiflow.spec.model import MASTER_GROUP, Attachment, GroupSpec, Python
 
 DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message

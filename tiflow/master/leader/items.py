@@ -12,7 +12,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import ItemsRead
-from tiflow.spec.items import check_items, items_count
+from tiflow.spec.data.items import check_items, items_count
 from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec
 from tiflow.spec.selectors import matches
 

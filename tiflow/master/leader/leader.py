@@ -18,7 +18,10 @@ from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.dispatch import Dispatcher
-from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.registration import Registration
+from tiflow.master.leader.executors.session_reader import SessionReader
+from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.members import MemberTracker
@@ -26,13 +29,10 @@ from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.rebalancing import Rebalancing
-from tiflow.master.leader.registration import Registration
 from tiflow.master.leader.releaser import Releaser
 from tiflow.master.leader.schedules import ScheduleRunner
 from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
-from tiflow.master.leader.session_reader import SessionReader
 from tiflow.master.leader.steps import StepRequests
-from tiflow.master.leader.task_reports import TaskReports
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.traces import Traces
 from tiflow.master.leader.watchers import Watchers

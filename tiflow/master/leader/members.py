@@ -31,7 +31,7 @@ from tiflow.sched.state.commands import TaskEvent
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, Placement
 from tiflow.sched.state.tables import GroupKey
-from tiflow.spec.items import is_value
+from tiflow.spec.data.items import is_value
 from tiflow.spec.model import ERROR_CHARS_MAX
 from tiflow.views.job_status import JobStatus
 from tiflow.views.records import Explanation, MemberInfo, Progress, decode_status

@@ -36,7 +36,7 @@ from tiflow.sched.state.commands import PlaceTasks, RebindJobs, TaskEvents
 from tiflow.sched.state.model import Group, Job, group_spec
 from tiflow.sched.state.quota import free_slots
 from tiflow.sched.state.room import room_max
-from tiflow.spec.calls import version_of
+from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.keys import first_fence
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.records import Explanation

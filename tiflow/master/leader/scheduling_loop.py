@@ -16,7 +16,7 @@ from tiflow.errors import (
     NoSpace,
 )
 from tiflow.master.leader.dispatch import Dispatcher
-from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.master.leader.releaser import Releaser

@@ -19,8 +19,8 @@ from tiflow.sched.state.model import ENTRY_BYTES_MAX
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 
-#: maximum number of entries that are proposed but not applied yet. An entry costs the masters more than a command does,
-#: and with four of them in flight, concurrent starts needed three times as many entries
+#: maximum number of entries that are proposed but not applied yet. An entry costs the masters more than a command
+#: does, and with four of them in flight, concurrent starts needed three times as many entries
 ENTRIES_IN_FLIGHT_MAX = 1
 FULL_ENTRIES_IN_FLIGHT_MAX = 64  #: the same if more commands wait than fit into one, so that slow disks keep up
 COMMANDS_PER_ENTRY_MAX = 40  #: an entry is applied without a pause, and a command takes about 0.1 ms

@@ -28,7 +28,7 @@ from tiflow.security.principal import Caller
 from tiflow.v1 import tiflow_pb2 as v1
 from tiflow.views.job_filter import JobFilter, parse_states
 from tiflow.views.records import JobInfo
-from tiflow.web import functions, jobs, results
+from tiflow.web.handlers import functions, jobs, results
 from tiflow.web.route import BODY_BYTES_MAX, Call, Paging, convert, json_object
 
 HEALTH, REFLECTION = "grpc.health.v1.Health", reflection.SERVICE_NAME

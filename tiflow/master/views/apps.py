@@ -9,9 +9,9 @@ from tiflow.base import terminal
 from tiflow.sched.state.model import App
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import packages
-from tiflow.spec.apps import AppFunction, AppVersion, schedule_name
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, schedule_name
+from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.signatures import signature_text
 from tiflow.views.apps import AppInfo, Change, FunctionInfo, VersionInfo
 
 

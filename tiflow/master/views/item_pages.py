@@ -11,8 +11,8 @@ from tiflow.daemon.offload import offload
 from tiflow.errors import TiflowError
 from tiflow.master.views.tasks import shown_item
 from tiflow.sched.state.model import Job
-from tiflow.spec.blobs import PART_BYTES, Key
-from tiflow.spec.items import decode_page
+from tiflow.spec.data.blobs import PART_BYTES, Key
+from tiflow.spec.data.items import decode_page
 from tiflow.spec.model import Attachment
 from tiflow.views.records import TaskInfo
 

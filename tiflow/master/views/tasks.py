@@ -18,7 +18,7 @@ from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task
 from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import AttemptLog, Executor, Job, TaskState, group_spec
-from tiflow.spec.items import item_text, items_slice
+from tiflow.spec.data.items import item_text, items_slice
 from tiflow.spec.model import Command, GroupSpec, Python
 from tiflow.views.records import TaskInfo
 

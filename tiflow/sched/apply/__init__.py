@@ -4,7 +4,7 @@ Start at `machine.HANDLERS`, which maps each command to its handler. `machine.Ma
 
 1. The handler reads the state and writes its changes to a draft, or raises an error that becomes the reply.
 2. `settle` adds the consequences: it releases groups (`dependencies`), ends jobs, and starts their `follow_ups`.
-3. `job_events` appends the reported events to the histories of the jobs, and `archive` lists what must be
+3. `job_events` appends the reported events to the histories of the jobs, and `archiving` lists what must be
    written to the archive on disk.
 4. The draft is committed as a whole.
 
@@ -17,6 +17,7 @@ The handlers, by subject:
 - Jobs: `jobs` and `submissions`, and `rerun_job` for a job that has ended.
 - Tasks: `tasks` records placements and ends, and gives a failed task its back-off and its next attempt.
 - Kinds of jobs: `pools`, `members` for long-running jobs, and `steps` and `step_retry` for workflows.
+- Deployed code: `apps`, `calls` for their calls by name, and `limits`.
 - The cluster: `executors`, `executor_exclusion`, `projects`, `schedules` and `access`.
-- Storage: `checkpoints`, `prune`, `archive` and `unarchive`.
+- Storage: `checkpoints` and `archiving/`.
 """

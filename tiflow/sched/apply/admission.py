@@ -59,10 +59,11 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
-from tiflow.spec import apps, names
+from tiflow.spec import names
+from tiflow.spec.data.items import are_distinct
+from tiflow.spec.deployed import apps
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
-from tiflow.spec.items import are_distinct
 from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
     ERROR_CHARS_MAX,

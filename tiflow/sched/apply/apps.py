@@ -12,7 +12,7 @@ from tiflow.sched.state.model import App, Release
 from tiflow.sched.state.quota import JOB_BYTES, Level, app_bytes, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
-from tiflow.spec.apps import job_of, schedule_name
+from tiflow.spec.deployed.apps import job_of, schedule_name
 from tiflow.spec.steps import Need
 
 

@@ -1,4 +1,4 @@
-"""Keeps calls by name on the current version of their app (`tiflow.spec.calls`).
+"""Keeps calls by name on the current version of their app (`tiflow.spec.deployed.calls`).
 
 A deploy touches no job. It makes the jobs of the older versions outdated, and the tasks of an outdated job are not
 placed. The leader then moves these jobs to the new version in slices, with `RebindJobs`.
@@ -13,9 +13,9 @@ from tiflow.sched.state.deferred import lane_of
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Job
 from tiflow.sched.state.tables import Tables
-from tiflow.spec import calls
-from tiflow.spec.apps import AppVersion, deployed_work
-from tiflow.spec.calls import app_key
+from tiflow.spec.deployed import calls
+from tiflow.spec.deployed.apps import AppVersion, deployed_work
+from tiflow.spec.deployed.calls import app_key
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
 REBIND_JOBS_MAX = 200  #: per command, which then takes about 10 ms

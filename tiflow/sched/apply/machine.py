@@ -27,7 +27,9 @@ from tiflow.sched.apply.access import (
     use_token,
 )
 from tiflow.sched.apply.apps import delete_app, deploy_app
-from tiflow.sched.apply.archive import add_archive_changes, delete_archived, expire_archived
+from tiflow.sched.apply.archiving.archive import add_archive_changes, delete_archived, expire_archived
+from tiflow.sched.apply.archiving.prune import prune_jobs, restore_job
+from tiflow.sched.apply.archiving.unarchive import unarchive_job
 from tiflow.sched.apply.calls import rebind_jobs
 from tiflow.sched.apply.checkpoints import release_files, write_checkpoints
 from tiflow.sched.apply.executors import (
@@ -52,7 +54,6 @@ from tiflow.sched.apply.limits import set_limit, sweep_limits
 from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.apply.pools import add_group, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
-from tiflow.sched.apply.prune import prune_jobs, restore_job
 from tiflow.sched.apply.rerun_job import retry_tasks
 from tiflow.sched.apply.schedules import (
     delete_schedule,
@@ -65,7 +66,6 @@ from tiflow.sched.apply.schedules import (
 from tiflow.sched.apply.settle import settle
 from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job, wake_jobs
 from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
-from tiflow.sched.apply.unarchive import unarchive_job
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,

@@ -34,7 +34,7 @@ from tiflow.sched.state.quota import free_slots, why_held_back, why_stopped
 from tiflow.sched.state.room import Room, blocked_max, blocked_processes, more_blocked, room_max
 from tiflow.sched.state.shared_workers import SharedWorker
 from tiflow.sched.state.tables import ChunkKey, GroupKey, Tables
-from tiflow.spec.calls import version_of
+from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.model import (
     AMOUNT_MAX,
     EXECUTOR_FAULT,

@@ -5,7 +5,7 @@ from enum import IntEnum
 
 from tiflow.sched.state.model import App, Job, JobState, Schedule, group_spec, job_state
 from tiflow.sched.state.tables import Tables
-from tiflow.spec.blobs import Key
+from tiflow.spec.data.blobs import Key
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Blob, GroupSpec, KeptResult, decode_exception, decode_results
 from tiflow.spec.steps import END

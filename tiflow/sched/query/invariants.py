@@ -27,7 +27,7 @@ from tiflow.sched.state.model import (
 from tiflow.sched.state.result_table import size_of, unpack
 from tiflow.sched.state.room import blocked_max, blocked_processes, room_max
 from tiflow.sched.state.schema import PLAIN_TABLES
-from tiflow.spec.apps import deployed_work, schedule_name
+from tiflow.spec.deployed.apps import deployed_work, schedule_name
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, MASTER_GROUP
 from tiflow.spec.steps import ANY
 

@@ -29,7 +29,7 @@ from tiflow.sched.state.model import (
     Secret,
     Signal,
 )
-from tiflow.spec.apps import APP_NAME_CHARS_MAX, AppVersion
+from tiflow.spec.deployed.apps import APP_NAME_CHARS_MAX, AppVersion
 from tiflow.spec.limits import CONCURRENCY_MAX, Rate
 from tiflow.spec.limits import NAME_CHARS_MAX as LIMIT_NAME_CHARS_MAX
 from tiflow.spec.model import (

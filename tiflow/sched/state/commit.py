@@ -56,7 +56,7 @@ from tiflow.sched.state.schema import PLAIN_TABLES, Values, values_of
 from tiflow.sched.state.shared_workers import SharedWorker, sharing_key
 from tiflow.sched.state.step_table import share_parts
 from tiflow.sched.state.tables import GroupKey, Summary, Tables, Usage
-from tiflow.spec.calls import app_key, name_and_version
+from tiflow.spec.deployed.calls import app_key, name_and_version
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, Millis
 from tiflow.spec.names import project_in
 from tiflow.spec.record import Record

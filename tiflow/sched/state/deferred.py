@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.state.model import Bucket, Group, Job, JobEvents, new_groups
 from tiflow.sched.state.sorted_rows import SortedRows
-from tiflow.spec.apps import deployed_work
+from tiflow.spec.deployed.apps import deployed_work
 from tiflow.spec.limits import limit_id
 from tiflow.spec.model import Command, JobSpec, Millis, Python
 from tiflow.spec.names import key_of

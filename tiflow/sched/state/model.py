@@ -20,7 +20,7 @@ from msgspec import field
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec import names
-from tiflow.spec.apps import AppVersion, deployed_work
+from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
@@ -451,7 +451,7 @@ class Release(Record, frozen=True):
 
 
 class App(Record, frozen=True):
-    """A deployed app; see `tiflow.spec.apps`."""
+    """A deployed app; see `tiflow.spec.deployed.apps`."""
 
     name: str  #: its key
     releases: tuple[Release, ...]  #: the current one first, then the newest; each version is listed once

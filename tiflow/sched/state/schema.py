@@ -139,7 +139,7 @@ class StateSchema(Schema[Never]):
     digest: int = 0  #: digest of all applied commands
     submissions_from_ms: Millis = 0  #: no submission at or after this log time was dropped from `submissions`
     persisted: int = 0  #: revision up to which the notes of deletions were dropped
-    archived: int = 0  #: number of changes to the archive of the masters, see `apply.archive`
+    archived: int = 0  #: number of changes to the archive of the masters, see `apply.archiving.archive`
     pruned_total: int = 0  #: number of jobs that were ever pruned
     expired_total: int = 0  #: number of jobs that have ever expired from the archive
     restored_from: str = ""  #: id of the lost cluster whose jobs were restored here; "": none

@@ -19,7 +19,7 @@ import msgspec
 
 from tiflow.base.values import parse_duration_ms
 from tiflow.errors import InvalidArgument
-from tiflow.spec.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments, suggest
+from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Hint, Parameter, match_arguments, suggest
 
 #: By `Hint.name`. A constructor takes the JSON text of a choice, the fields of a record, or the value of a model.
 Constructors: TypeAlias = Mapping[str, Callable[[Any], Any]]

@@ -10,11 +10,11 @@ from tiflow.errors import (
 )
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.builds import Builds
-from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.members import MemberTracker
 from tiflow.master.leader.progress import ProgressTracker
 from tiflow.master.leader.steps import StepRequests
-from tiflow.master.leader.task_reports import TaskReports
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb

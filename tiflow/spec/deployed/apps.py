@@ -13,13 +13,13 @@ from typing import Annotated
 from msgspec.structs import replace
 
 from tiflow.spec import model
+from tiflow.spec.deployed.signatures import Parameter
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.model import GroupSpec, JobSpec, Program, Python
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
-from tiflow.spec.signatures import Parameter
 
 APP_NAME_CHARS_MAX = 39  #: with a function's name and a dot, it must fit into the name of a schedule
 FUNCTION_NAME_CHARS_MAX = 60

@@ -12,9 +12,9 @@ from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.views.records import JobInfo
-from tiflow.web import jobs
 from tiflow.web.engine import Job, job_view
-from tiflow.web.results import single_result
+from tiflow.web.handlers import jobs
+from tiflow.web.handlers.results import single_result
 from tiflow.web.route import Call, Parameters
 
 ELECTION_S = 5.0  #: how long a start waits for a leader

@@ -11,11 +11,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.apps import AppFunction, AppVersion, deployed_work, with_code
+from tiflow.spec.deployed.apps import AppFunction, AppVersion, deployed_work, with_code
+from tiflow.spec.deployed.signatures import match_arguments, signature_text, suggest
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, Call, GroupSpec, JobSpec, Program, Python
 from tiflow.spec.names import key_of
-from tiflow.spec.signatures import match_arguments, signature_text, suggest
 
 NO_APP = "deleted"  #: stands in for the version of a call whose app does not exist
 OUTDATED = "outdated"  #: the reason with which the leader takes back the unstarted tasks of an older version

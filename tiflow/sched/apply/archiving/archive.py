@@ -7,8 +7,8 @@ masters remove the same jobs.
 
 from msgspec.structs import replace
 
+from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.jobs import check_deletions
-from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.schedules import set_archived_run
 from tiflow.sched.state.commands import DeleteArchived, ExpireArchived
 from tiflow.sched.state.draft import ArchiveChange, Draft

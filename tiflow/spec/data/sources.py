@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tiflow.base.paths import with_slashes
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
-from tiflow.spec.items import items_count, items_encode
+from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
 from tiflow.spec.validate import check_not_after

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from tiflow.base.values import parse_address
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
-from tiflow.master.api.joining import calls_from
+from tiflow.master.api.access.joining import calls_from
 from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
 from tiflow.master.context import Context

@@ -13,7 +13,7 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
-from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.pickling.reducers import MAIN_NAMES
 
 State: TypeAlias = tuple[dict[str, Any], dict[str, Any]]
 

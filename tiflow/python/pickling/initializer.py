@@ -7,8 +7,8 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
 
-from tiflow.python import reducers, script
-from tiflow.python.pickler import BoundedPickler
+from tiflow.python.pickling import reducers, script
+from tiflow.python.pickling.pickler import BoundedPickler
 
 COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer has created what is larger
 

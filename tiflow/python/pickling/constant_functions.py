@@ -15,7 +15,7 @@ from operator import is_
 from types import BuiltinFunctionType, CodeType, EllipsisType, FunctionType, GenericAlias, ModuleType, UnionType
 from typing import Any
 
-from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.pickling.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
 
 PARTS_MAX = 500  #: objects that a snapshot visits; it must stay much cheaper than a pickle

@@ -24,9 +24,9 @@ from typing import Any, ClassVar
 import cloudpickle
 from msgspec import msgpack
 
-from tiflow.python import packing, reducers, script, singletons
 from tiflow.python.future import HasFuture
-from tiflow.python.reducers import MAIN_NAMES
+from tiflow.python.pickling import packing, reducers, script, singletons
+from tiflow.python.pickling.reducers import MAIN_NAMES
 from tiflow.python.runner import Function
 
 ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent

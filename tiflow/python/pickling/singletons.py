@@ -17,7 +17,7 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
-from tiflow.python.reducers import MAIN_NAMES, Reduced
+from tiflow.python.pickling.reducers import MAIN_NAMES, Reduced
 
 #: name of a type → module and name of its instance that belongs to the process
 _GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}

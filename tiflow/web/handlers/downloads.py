@@ -9,8 +9,8 @@ from tiflow.daemon.tasks import Scope
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import decode_reply
-from tiflow.web.cluster import get_executor
 from tiflow.web.errors import Gone
+from tiflow.web.handlers.cluster import get_executor
 from tiflow.web.route import Call, Stream
 
 TEXT, ZIP = "text/plain", "application/zip"

@@ -11,9 +11,9 @@ from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.overview import Overview
-from tiflow.web.cluster import Caller, Raft, get_caller, get_raft
 from tiflow.web.engine import Job, job_view
-from tiflow.web.jobs import find_jobs
+from tiflow.web.handlers.cluster import Caller, Raft, get_caller, get_raft
+from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import Call, Parameters
 
 JOBS_MAX, HITS_MAX = 6, 6

@@ -19,7 +19,7 @@ from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import MASTER_GROUP, KeptResult, Result, decode_results
 from tiflow.views.records import Ended, JobInfo, JobUpdate
-from tiflow.web.downloads import read_executor
+from tiflow.web.handlers.downloads import read_executor
 from tiflow.web.route import Call, Parameters, Stream
 
 LINES = "application/jsonl"

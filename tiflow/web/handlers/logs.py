@@ -16,8 +16,8 @@ from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
-from tiflow.web.downloads import TEXT, kept_alive, read_executor
 from tiflow.web.errors import Gone
+from tiflow.web.handlers.downloads import TEXT, kept_alive, read_executor
 from tiflow.web.route import Call, Parameters, Stream
 
 EVENTS = "text/event-stream"

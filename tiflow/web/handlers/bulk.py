@@ -10,7 +10,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, T
 from tiflow.rpc import api
 from tiflow.views.job_filter import JobFilter
 from tiflow.web.engine import JobError
-from tiflow.web.jobs import find_jobs
+from tiflow.web.handlers.jobs import find_jobs
 from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters
 
 JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20

@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from tiflow.rpc import api
 from tiflow.security.tokens import DEFAULT_TTL_S, TokenInfo, new_token, parse
 from tiflow.views.records import SecretInfo
-from tiflow.web.results import LINES
+from tiflow.web.handlers.results import LINES
 from tiflow.web.route import Call, Empty, Parameters, Stream
 
 

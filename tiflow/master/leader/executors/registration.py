@@ -11,7 +11,7 @@ from tiflow.errors import (
 )
 from tiflow.framework.port import CANCELED, DRAINED
 from tiflow.master.leader.dispatch import Dispatcher, interruption
-from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.executors.executor_leases import ExecutorLeases
 from tiflow.master.leader.term import Term
 from tiflow.master.sessions.session import Session, revoked_tasks
 from tiflow.rpc import tiflow_pb2 as pb
@@ -23,7 +23,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
-from tiflow.spec.calls import OUTDATED
+from tiflow.spec.deployed.calls import OUTDATED
 
 SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired
 

@@ -26,8 +26,8 @@ from weakref import WeakSet
 
 from msgspec import Struct, msgpack
 
-from tiflow.python import classes, reducers
-from tiflow.python.constant_functions import Snapshot, snapshot_of
+from tiflow.python.pickling import classes, reducers
+from tiflow.python.pickling.constant_functions import Snapshot, snapshot_of
 from tiflow.python.runner import Function
 
 #: the first byte of a pickle that refers to objects of the one before it; no pickle begins with it

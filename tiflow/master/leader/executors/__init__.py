@@ -1,0 +1,6 @@
+"""How the leader hears from executors.
+
+`registration` admits an executor and opens its session. `session_reader` reads that session. It passes heartbeats to
+`executor_leases`, which declares an executor lost when its lease expires, and the starts and ends of tasks to
+`task_reports`, which commits them.
+"""
