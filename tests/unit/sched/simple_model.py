@@ -225,6 +225,8 @@ class ReferenceModel:
             case SetProject():
                 self.projects[command.name] = command
                 assert reply.value.data_bytes_max == command.data_bytes_max
+            case DeleteProject(has_no_jobs=True) if command.name != "default":
+                pass  # it only completes a deletion that has begun
             case DeleteProject():
                 assert command.name == "default" or not self.usage(command.name)[0]
                 if not command.has_no_jobs:
