@@ -118,7 +118,8 @@ CATALOG = {
         "HyperQueue",
         MEMORY,
         "The `LocalCluster` of its Python package, without a journal. The output of commands is discarded. The "
-        "server and both workers share one process, so faults are not measured. It has no warm Python workers.",
+        "server and both workers share one process, so faults are not measured. It has no warm Python workers. "
+        "Its server listens on all interfaces while it is measured.",
         trials={"hyperqueue:HyperQueue": ("idle", "command")},
         environment="hyperqueue",
     ),

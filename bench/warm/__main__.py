@@ -81,7 +81,7 @@ def celery_apps(directory: Path, count: int) -> Iterator[App]:
     redis = ["redis-server", "--bind", HOST, "--port", port, "--appendonly", "yes", "--databases", str(count)]
     subprocess.Popen(redis, cwd=directory, env=os.environ | paths, stdout=subprocess.DEVNULL)
     options = ["--pool=solo", "--without-gossip", "--without-mingle", "--without-heartbeat"]
-    worker = [python, "-m", "celery", "--quiet", "--app=on_celery", "worker", *options]
+    worker = [python, "-Wignore", "-m", "celery", "--quiet", "--app=on_celery", "worker", *options]
     for number in range(count):
         log = directory / f"celery-{number}.imports"
         variables = {"REDIS_URL": f"redis://{HOST}:{port}/{number}"}

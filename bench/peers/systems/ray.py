@@ -50,7 +50,7 @@ class Nodes(Ray):
     """A head without CPUs and two worker nodes, so that a node can be killed."""
 
     def __init__(self) -> None:
-        head = {"num_cpus": 0, "include_dashboard": False, "temp_dir": os.getcwd()}
+        head = {"num_cpus": 0, "include_dashboard": False}
         self._cluster = Cluster(initialize_head=True, head_node_args=head)
         self.replace_workers()
         ray.init(self._cluster.address, log_to_driver=False)
