@@ -16,12 +16,12 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python import pickler
 from tiflow.python.encoding import ARGUMENTS, call_item, encode_plain, json_item
-from tiflow.python.runner import APP_VARIABLE, Function, check_iterables, start_in_thread
+from tiflow.python.runner import APP_VARIABLE, Function, check_iterables, find_by_name, layers, start_in_thread
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.spec import names
 from tiflow.spec.apps import check_app_name
-from tiflow.spec.call_options import KEY_PARTS_MAX, KEYS_MAX, argument_keys, check_caller_options
+from tiflow.spec.call_options import KEY_PARTS_MAX, KEYS_MAX, ONLY_DEPLOYED, argument_keys, check_caller_options
 from tiflow.spec.items import items_count
 from tiflow.spec.json_arguments import json_text
 from tiflow.spec.model import DEFAULT_PROJECT, INLINE_BYTES_MAX, Attachment, GroupSpec, Python
@@ -172,4 +172,22 @@ def named_function(client: Connection, function: Function) -> NamedFunction | No
     target = f"{function.__module__}:{function.__qualname__}"
     if function.__module__ == "__main__":  # a module of the app may run as a script
         target = ""
-    return NamedFunction(client, f"{app}/{function.__name__}", check_caller_options(function.caller_options), target)
+    return NamedFunction(client, f"{app}/{function.__name__}", check_caller_options(_own_options(function)), target)
+
+
+def _own_options(function: Function) -> dict[str, Any]:
+    """Return the options that the deployed decorator does not have. Raises InvalidArgument for a wrapper."""
+    if isinstance(function.function, str):  # the app may have this very task, or only its function
+        given = {name: value for name, value in function.run_options.items() if name not in ONLY_DEPLOYED}
+        return given | function.caller_options
+    deployed = find_by_name(function)
+    if not isinstance(deployed, Function) or deployed is function.target:
+        return function.caller_options
+    if deployed.function is function.function:
+        return function.run_options | function.caller_options
+    if any(layer is deployed.function for layer in layers(function.function)):
+        raise InvalidArgument(
+            f"{function.__name__} is wrapped in another function, which a call by name would skip; put the wrapper "
+            "below the decorator of tiflow, and deploy"
+        )
+    return function.caller_options

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cache
 
 from tiflow.python import running
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import GroupSpec
 from tiflow.spec.packages import describe
 
 _NOTE = "tiflow: "
@@ -41,7 +41,7 @@ def _lacks_django_setup(error: BaseException) -> bool:
 
 def for_load(error: BaseException) -> str:
     """Return the remedy for a pickle that a worker process cannot load."""
-    if running.group is not None and isinstance(running.group.work, Python) and running.group.work.deployed:
+    if running.app_group() is not None:
         return "the app must define the classes of its waiting calls; deploy a fix, and retry the job"
     return add_note(error) or "if the versions of a package differ, name the client's version in `packages`"
 

@@ -8,7 +8,8 @@ from typing import Any
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
-from tiflow.python.runner import Function, layers, name_of
+from tiflow.python.runner import APP_VARIABLE, Function, layers, name_of
+from tiflow.spec import names
 from tiflow.spec.limit_option import key_of, parse_limits
 from tiflow.spec.limits import LimitSpec
 from tiflow.spec.options import plain
@@ -27,7 +28,8 @@ def with_own_limit(given: Mapping[str, Any], function: Callable[..., Any] | str)
 
 
 def _limit_name(function: Any) -> str:
-    """Return module:qualname. A script is named after its file, so that different scripts share no limit."""
+    """Return APP/FUNCTION in an app, as for a call by name, and otherwise module:qualname. A script is named after
+    its file, so that different scripts share no limit."""
     if isinstance(function, str):
         return function
     while isinstance(function, functools.partial):
@@ -36,6 +38,8 @@ def _limit_name(function: Any) -> str:
     name = getattr(function, "__qualname__", type(function).__qualname__)
     if name.endswith("<lambda>"):
         raise InvalidArgument("concurrency: a lambda has no name for its limit; use def, or a tiflow.Limit")
+    if app := os.environ.get(APP_VARIABLE):
+        return f"{names.bare(app)}/{name_of(function)}"
     code = getattr(list(layers(function))[-1], "__code__", None)
     if module == "__main__" and code is not None:
         stem = os.path.splitext(os.path.basename(code.co_filename))[0]
@@ -97,11 +101,9 @@ def check_plain_call(function: Function) -> None:
     Two kinds of plain calls escape nothing: the worker's own call of the function, and a call whose limits the
     running attempt holds already. A rate or a key cannot be shared in this way.
     """
-    options, group = function.explicit_options, running.group
+    options, group = function.explicit_options, running.own_group()
     if not ("limit" in options or "concurrency" in options):
         return
-    if (call := running.shared_call.get()) is not None:
-        group = call.group
     if group is None:
         return
     called = layers(running.callee.get())

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.python import running, versions
-from tiflow.spec.model import Command, Files, GroupSpec, Work
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.model import MASTER_GROUP, Command, Files, GroupSpec, Python, Work
 from tiflow.spec.options import with_call_options
 
 
@@ -55,3 +56,47 @@ def _with_stdin(files: Files, stdin: Any) -> Files | None:
     if isinstance(stdin, str):
         return replace(files, stdin=stdin)
     return replace(files, stdin_data=stdin)
+
+
+def dependent_group(owner: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
+    """Create a group with the files, packages, variables and secrets of the running task, whose group is `owner`.
+    Nothing has to be uploaded for it. Raises InvalidArgument."""
+    _check_files(owner.files or Files(""), work.function, options)
+    group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
+    packages = group.packages or owner.packages
+    if packages is not None and packages.file:
+        if os.path.basename(packages.file) != os.path.basename(owner.packages.file if owner.packages else ""):
+            raise InvalidArgument(f"packages of {work.function}: give this file to the job, or list the packages")
+        packages = owner.packages
+    roles = ["value", "pack", "file"]
+    if packages == owner.packages:
+        roles.append("packages")
+    return replace(
+        group,
+        selectors=(*work.program.selectors, *group.selectors),
+        files=owner.files,
+        directory=owner.directory,
+        packages=packages,
+        secrets=owner.secrets | group.secrets,
+        env=owner.env | group.env,
+        setup=group.setup or owner.setup,
+        keep_warm_ms=group.keep_warm_ms if "keep_warm" in options else owner.keep_warm_ms,
+        isolated=options.get("isolated", owner.isolated),
+        attachments=tuple(one for one in owner.attachments if not one.stop and one.role in roles),
+    )
+
+
+def _check_files(sent: Files, function: str, options: Mapping[str, Any]) -> None:
+    """Only the client of the workflow or app could send files, so the options must name the same ones."""
+    reason = f"{function} can only get the files that were sent with its workflow or app; set this option there"
+    if directory := options.get("working_dir"):
+        # a path such as `Path(__file__).parent` names the copy in this process
+        candidates = {os.path.normpath(os.path.join(base, directory)) for base in (sent.base, os.getcwd())}
+        if directory.startswith("~"):  # only the client knows its home directory
+            below_home = os.path.normpath("/" + directory.partition("/")[2]).rstrip("/")
+            if sent.working_dir.endswith(below_home):
+                candidates.add(sent.working_dir)
+        if not sent.working_dir or candidates.isdisjoint((sent.working_dir, running.working_dir)):
+            raise InvalidField("working_dir", reason, directory)
+    if any(pattern not in sent.inputs for pattern in options.get("inputs", ())):
+        raise InvalidField("inputs", reason, options["inputs"])

@@ -67,6 +67,10 @@ class AppVersion(Record, frozen=True):
     functions: Annotated[dict[str, AppFunction], Length(0, FUNCTIONS_MAX)] = {}  #: by name, without the app
     modules: tuple[str, ...] = ()  #: the modules in which the functions were found
 
+    @property
+    def program(self) -> Program:
+        return Program(self.id, selectors=self.code.selectors)
+
     def groups(self) -> Iterator[GroupSpec]:
         """Yield the groups that have the attachments and the secrets of this version."""
         yield self.code
@@ -100,7 +104,7 @@ def with_code(group: GroupSpec, version: AppVersion) -> GroupSpec:
         shared = tuple(attachment for attachment in shared if attachment.role != "packages")
     return replace(
         group,
-        work=replace(work, path=code.work.path, program=Program(version.id)),
+        work=replace(work, path=code.work.path, program=version.program),
         files=code.files,
         attachments=(*group.attachments, *shared),
         packages=group.packages or code.packages,

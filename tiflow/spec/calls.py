@@ -18,6 +18,7 @@ from tiflow.spec.names import key_of
 from tiflow.spec.signatures import match_arguments, signature_text, suggest
 
 NO_APP = "deleted"  #: stands in for the version of a call whose app does not exist
+OUTDATED = "outdated"  #: the reason with which the leader takes back the unstarted tasks of an older version
 
 
 def name_and_version(spec: JobSpec) -> tuple[str, str]:
@@ -58,6 +59,8 @@ def bind(spec: JobSpec, version: AppVersion | None, *, is_child: bool = False) -
     except InvalidArgument as error:
         problem = f"{error}. The call was made for another version than {version.id}; deploy a fix, and retry the job"
         return _with_problem(spec, call, version.id, problem)
+    if group.isolated or group.outputs or group.placement.max_per_executor:
+        group = replace(group, calls_per_worker=1)  # the caller's options may conflict with those of a later version
     follow_ups: dict[str, Any] = {
         key: getattr(function.job, key) for key in ("on_failure", "on_success") if key not in call.explicit
     }
@@ -186,8 +189,11 @@ def follow_parent(child: JobSpec, old: GroupSpec, new: GroupSpec, version: AppVe
     inherited = {
         name: getattr(new, name) for name in ("packages", "setup") if getattr(group, name) == getattr(old, name)
     }
+    assert isinstance(old.work, Python)
+    own_selectors = [one for one in group.selectors if one not in old.work.program.selectors]
     group = replace(
         group,
+        selectors=(*new.work.program.selectors, *own_selectors),
         work=replace(group.work, path=new.work.path, program=new.work.program),
         files=new.files,
         attachments=(

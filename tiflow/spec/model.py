@@ -113,7 +113,13 @@ class Program(Record, frozen=True):
     id: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
     #: the client's directories of installed packages, for the end of sys.path, if the worker runs the same `python`
     installed: tuple[str, ...] = ()
-    python: str = ""  #: minor version, for example 3.11
+    python: str = ""  #: minor version of the client, for example 3.11; "" for a deployed version
+    #: the selectors of an app, which also apply to the steps, children and calls that its functions submit
+    selectors: tuple[Selector, ...] = ()
+
+    @property
+    def is_deployed(self) -> bool:
+        return bool(self.id) and not self.python
 
 
 class Python(Record, frozen=True, tag="python", tag_field="work"):
@@ -418,6 +424,23 @@ class GroupSpec(Record, frozen=True):
     def items_from(self) -> str:
         """The pattern or file from which the items have yet to be read; "" if there is none."""
         return self.items_glob or self.items_file
+
+
+#: the options that become one field of a group, and that field
+GROUP_FIELDS = {
+    "timeout": "timeout_ms",
+    "grace": "grace_ms",
+    "selectors": "selectors",
+    "placement": "placement",
+    "ulimits": "ulimits",
+    "env": "env",
+    "secrets": "secrets",
+    "outputs": "outputs",
+    "setup": "setup",
+    "calls_per_worker": "calls_per_worker",
+    "keep_warm": "keep_warm_ms",
+    "isolated": "isolated",
+}
 
 
 class Call(Record, frozen=True):

@@ -19,6 +19,7 @@ from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
     DEFAULT_PROJECT,
+    GROUP_FIELDS,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
     RESOURCES_MAX,
@@ -32,6 +33,7 @@ from tiflow.spec.model import (
     GroupSpec,
     JobSpec,
     Python,
+    RetryPolicy,
     Selector,
     encoded_bytes,
 )
@@ -99,6 +101,9 @@ def _check_one(spec: JobSpec) -> None:
             )
     if spec.call is not None:
         check_fields(spec.call)
+        for path in spec.call.explicit:
+            if not _is_callers_field(path):
+                raise InvalidField("explicit", "is not a field that the caller of a function can set", path)
         if any(len(keys) not in (0, 1, *(group.count for group in spec.groups)) for keys in spec.call.keys):
             raise InvalidField("keys", "each argument must have no key, one key, or a key for each task")
         if spec.call.overrides is not None:
@@ -115,6 +120,16 @@ def _check_one(spec: JobSpec) -> None:
     if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
         reason = 'cancels the groups with on = "failure" before they can run; remove it, or notify with a follow-up'
         raise InvalidField("max_failures", reason, 1)
+
+
+def _is_callers_field(path: str) -> bool:
+    """Whether `calls.bind` may copy this field. Nothing checks the job that results from it."""
+    field, _, part = path.partition(".")
+    if field == "retry":
+        return part in RetryPolicy.__struct_fields__
+    if field in ("env", "secrets", "resources"):
+        return True
+    return path in (*GROUP_FIELDS.values(), "limits", "on_failure", "on_success")
 
 
 def check_starts_at_once(spec: JobSpec, place: str, remedy: str) -> None:

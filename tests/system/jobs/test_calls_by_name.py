@@ -1,6 +1,7 @@
 """Calls by name, as a web process and the command line make them while their app is deployed again and again."""
 
 import dataclasses
+import functools
 import importlib
 import os
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
 
@@ -176,3 +178,88 @@ os.wait()
     environment = os.environ | cluster.client_environment()
     subprocess.run([sys.executable, "-c", script], cwd=shop.directory, env=environment, check=True, timeout=60)
     assert shop.client.job(shop.name).result() == 7
+
+
+def test_a_task_that_is_made_from_a_deployed_one_loses_neither_options_nor_a_wrapper(shop: Shop):
+    echo = shop.tasks.echo
+    for function in (echo.function, f"{shop.name}:echo"):
+        assert tiflow.task(function, priority=7).start().info(spec=True).spec.priority == 7
+
+    @functools.wraps(echo)
+    def doubled(value):
+        return 2 * echo(value)
+
+    with pytest.raises(InvalidArgument, match="would skip"):
+        tiflow.task(doubled).start(1)
+
+
+NESTING = """
+import os, pathlib
+from tiflow.python import running
+
+def set_up():
+    global IS_SET_UP
+    IS_SET_UP = True
+
+@tiflow.task(concurrency=1, env={"OWN": "own"})
+def leaf(_):
+    group = running.group
+    selectors = [one.key for one in group.selectors if one.key == "absent"]
+    limits = [use.limit.name for use in group.limits]
+    data = pathlib.Path("data.txt").read_text()
+    return IS_SET_UP, os.environ["MODE"], data, group.work.program.id, selectors, limits
+
+@tiflow.task
+def mapping(x):
+    return tiflow.gather(leaf.map([x, b"x" * 300_000]))[1]
+
+@tiflow.task(calls_per_worker=5)
+async def awaiting(x):
+    return await mapping.submit(x)
+
+@tiflow.task
+def pooling(x):
+    return tiflow.connect().executor().submit(leaf, x).result()
+
+@tiflow.workflow
+def stepping(x):
+    return leaf(x)
+
+@tiflow.workflow
+def parent(x):
+    return stepping.submit(x).result()
+"""
+
+
+@pytest.mark.parametrize("caller", ["mapping", "awaiting", "pooling", "stepping", "parent"])
+def test_what_a_function_submits_runs_like_a_call_by_name(cluster: Cluster, tmp_path: Path, caller: str):
+    settings = 'setup = "tasks:set_up"\nenv = {MODE = "live"}\nselectors = ["absent!=x"]'
+    (write_app(tmp_path, NESTING, app=caller, settings=settings) / "data.txt").write_text("data")
+    with tiflow.connect(cluster.master_addrs) as client:
+        version = client.apps.deploy(tmp_path).version
+        for name in ("leaf", caller):
+            found = client.function(f"{caller}/{name}").start(1).result()
+            assert found == (True, "live", "data", version, ["absent"], [f"{caller}/leaf"])
+
+
+def test_calls_that_wait_on_an_executor_get_the_new_version(tmp_path: Path):
+    code = f"""
+import os, time
+
+@tiflow.task
+def work(index):
+    while index == 1_000 and not os.path.exists("{tmp_path}/go"):
+        open("{tmp_path}/waiting", "w").close()
+        time.sleep(0.01)
+    return WORD
+"""
+    with Cluster(1, 1, 1) as cluster, tiflow.connect(cluster.master_addrs) as client:
+        for word in ("good", "bad"):
+            client.apps.deploy(write_app(tmp_path / "app", f"{code}WORD = {word!r}"))
+        job = client.function("shop/work").start_map(range(1_010))
+        eventually((tmp_path / "waiting").exists, within_s=60)
+        version = client.apps.rollback("shop").version
+        eventually(lambda: job.info(spec=True).spec.groups[0].work.program.id == version)
+        list(job.logs(1_000))  # the executor answers this after the earlier message of the leader
+        (tmp_path / "go").touch()
+        assert job.result()[1_000:] == ["bad", *["good"] * 9]

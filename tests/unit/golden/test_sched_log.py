@@ -355,7 +355,13 @@ class Recorder:
             "m:f", functions=(b"p",), main=b"m", python="3.11", cloudpickle="3", program=Program("p", ("/i",), "3.11")
         )
         call = Python(
-            "", attached=True, reader="r", functions=(b"f",), main=b"m", initializer=b"i", program=Program("p")
+            "",
+            attached=True,
+            reader="r",
+            functions=(b"f",),
+            main=b"m",
+            initializer=b"i",
+            program=Program("p", selectors=(Selector("zone", "exists"),)),
         )
         groups = (
             GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, ulimits=Ulimits(1 << 30, 99, 1 << 20, 9)),

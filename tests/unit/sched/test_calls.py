@@ -2,9 +2,11 @@
 
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
+from tiflow.errors import InvalidArgument
 from tiflow.master.leader.dispatch import assignment
 from tiflow.python.signatures import parameters_of
 from tiflow.sched.apply.calls import REBIND_JOBS_MAX, due_rebinds
@@ -16,6 +18,7 @@ from tiflow.spec.calls import called_group, version_of
 from tiflow.spec.items import items_encode
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.validate import check_job
 
 
 def send(customer, order=1):
@@ -123,3 +126,21 @@ def test_a_workflow_keeps_the_version_of_its_start_until_it_is_retried():
     cluster.event(placement, "canceled")
     cluster.apply(RetryTasks("flow", "retry", job.uid))
     assert version_of(current(cluster, "flow").spec) == newest
+
+
+def test_an_isolated_call_does_not_share_a_process_in_a_later_version():
+    cluster = Cluster()
+    deploy(cluster, "a")
+    cluster.apply(submission(cluster, "alone", isolated=True))
+    deploy(cluster, "b", calls_per_worker=10)
+    rebind(cluster)
+    assert current(cluster, "alone").spec.groups[0].calls_per_worker == 1
+
+
+@pytest.mark.parametrize("path", ["count", "work", "attachments", "retry.bogus", "timeout_ms.x"])
+def test_a_caller_can_override_only_options(path: str):
+    cluster = Cluster()
+    deploy(cluster, "a")
+    spec = submission(cluster, "forged", timeout=1).spec
+    with pytest.raises(InvalidArgument, match="explicit"):
+        check_job(replace(spec, call=replace(spec.call, explicit=(path,))))

@@ -16,7 +16,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec.apps import AppVersion
 from tiflow.spec.failures import describe
 from tiflow.spec.items import items_encode
-from tiflow.spec.model import JobSpec, Millis, Program, Python
+from tiflow.spec.model import JobSpec, Millis, Python
 from tiflow.spec.selectors import can_match, matches
 
 _FUNCTION = "tiflow.python.discovery:describe_app"
@@ -71,7 +71,7 @@ def _check_executors(client: Connection, app: str, version: AppVersion) -> None:
 def _start(client: Connection, app: str, project: str, version: AppVersion, timeout_ms: Millis) -> Job[bytes]:
     assert isinstance(version.code.work, Python)
     # With the program of the version, the process stays warm for the first call.
-    work = Python(_FUNCTION, version.code.work.path, program=Program(version.id))
+    work = Python(_FUNCTION, version.code.work.path, program=version.program)
     group = replace(version.code, name="main", work=work, items=items_encode([list(version.modules)]))
     spec = JobSpec(
         "",

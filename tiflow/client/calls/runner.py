@@ -17,7 +17,7 @@ from tiflow.client.shipping.uploads import Upload
 from tiflow.client.submission import check_imported
 from tiflow.client.workflows import submission as workflow_submission
 from tiflow.errors import FailedPrecondition
-from tiflow.python import calls, pickler
+from tiflow.python import calls, pickler, running
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.runner import APP_VARIABLE, Arguments, Function, callable_of, name_of
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -47,11 +47,11 @@ class ClusterRunner:
         return queue
 
     def submit(self, function: Function, calls: Iterable[Arguments]) -> list[Any]:
-        if os.environ.get(APP_VARIABLE):
+        if os.environ.get(APP_VARIABLE) and running.app_group() is None:
             name = function.__name__
             raise FailedPrecondition(
-                f"{APP_VARIABLE} is set, and submit and map cannot call the functions of an app; write "
-                f"{name}.start(...) or {name}.start_map(...), or submit from a workflow"
+                f"{APP_VARIABLE} is set, and only the tasks and workflows of the app can use submit and map; write "
+                f"{name}.start(...) or {name}.start_map(...)"
             )
         options = {}
         if function.run_options:

@@ -15,11 +15,11 @@ from tiflow.client.shipping.blobs import Blobs
 from tiflow.client.shipping.refs import Attachments, Packer
 from tiflow.client.shipping.ship import ship, with_modules
 from tiflow.client.shipping.uploads import Upload
-from tiflow.python import calls, versions
-from tiflow.python.specs import current_directory, group_spec
+from tiflow.python import calls, running, versions
+from tiflow.python.specs import current_directory, dependent_group, group_spec
 from tiflow.spec.items import items_encode
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import GroupSpec, Python
+from tiflow.spec.model import Attachment, GroupSpec, Program, Python
 from tiflow.spec.options import with_call_options
 from tiflow.spec.validate import check_group
 
@@ -52,6 +52,9 @@ class Templates:
 
     def get(self, name: str, project: str, options: Mapping[str, Any]) -> Template:
         """Return the template for checked options. Raises InvalidArgument, and the errors of pickling."""
+        owner = running.app_group()
+        if owner is not None and project == os.environ.get("TIFLOW_PROJECT"):
+            return self._of_app(owner, name, project, options)
         files = {key: options[key] for key in _SHIPPED if key in options}
         place = current_directory(), *sys.path
         own_path = self._paths.get(place) or _remember(self._paths, place, program.import_path())
@@ -66,36 +69,54 @@ class Templates:
             return template
         shipped = self._shipped.get(files_key)
         if shipped is None or not _is_usable(shipped[1], files):
-            if self.initializer is not None:  # as in a process pool, other calls must not see what it has done
-                current = replace(current, id="")
-            work = Python(
-                "", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON
-            )
-            shipped = _remember(self._shipped, files_key, self._ship(work, project, files, modules))
+            shipped = _remember(self._shipped, files_key, self._ship(path, current, project, files, modules))
         base, upload = shipped
         others = {key: value for key, value in options.items() if key not in _SHIPPED}
         group = with_call_options(base, others, current_directory())
         if "selectors" in others:  # they have replaced the selector of the Python version
             group = replace(group, selectors=group.selectors + base.selectors)
-        any_call = Python("a:b", attached=True)
-        any_keys = [("",) * len(group.limits)]
-        check_group(with_keys(replace(group, work=any_call, items=items_encode([None])), any_keys))
-        return _remember(self._complete, key, Template(name, group, upload, options.get("output") != "log"))
+        return _remember(self._complete, key, _checked(name, group, upload, options))
 
     def clear(self) -> None:
         self._shipped.clear()
         self._complete.clear()
 
+    def _of_app(self, owner: GroupSpec, name: str, project: str, options: Mapping[str, Any]) -> Template:
+        """The calls that a task of an app submits run in the task's version, like the steps of a workflow."""
+        key = name, repr(options)
+        template = self._complete.get(key)
+        if template is not None and _is_usable(template.upload, {}):
+            return template
+        assert isinstance(owner.work, Python)
+        upload = Upload(self.blobs, project, is_deferred=True)
+        work, attachments = self._work(owner.work.path, owner.work.program, upload)
+        group = dependent_group(owner, replace(work, function=name), options)
+        group = replace(group, name="any", work=work, attachments=(*attachments, *group.attachments))
+        return _remember(self._complete, key, _checked(name, group, upload if attachments else None, options))
+
     def _ship(
-        self, work: Python, project: str, files: Mapping[str, Any], modules: bytes
+        self, path: tuple[str, ...], current: Program, project: str, files: Mapping[str, Any], modules: bytes
     ) -> tuple[GroupSpec, Upload | None]:
-        upload, attachments = Upload(self.blobs, project, is_deferred=True), Attachments()
-        if self.initializer is not None:
-            pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
-            work = replace(work, initializer=attachments.encode(pickled))
-        group = group_spec("any", work, files, directory=current_directory(), attachments=attachments.result())
+        upload = Upload(self.blobs, project, is_deferred=True)
+        work, attachments = self._work(path, current, upload)
+        group = group_spec("any", work, files, directory=current_directory(), attachments=attachments)
         group = ship(with_modules(group, modules, upload), upload)
         return group, upload if group.attachments else None
+
+    def _work(self, path: tuple[str, ...], current: Program, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
+        work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
+        attachments = Attachments()
+        if self.initializer is not None:  # as in a process pool, other calls must not see what it has done
+            pickled = calls.dump_item(self.initializer, Packer(upload), "the initializer")
+            work = replace(work, program=replace(current, id=""), initializer=attachments.encode(pickled))
+        return work, attachments.result()
+
+
+def _checked(name: str, group: GroupSpec, upload: Upload | None, options: Mapping[str, Any]) -> Template:
+    any_call = Python("a:b", attached=True)
+    any_keys = [("",) * len(group.limits)]
+    check_group(with_keys(replace(group, work=any_call, items=items_encode([None])), any_keys))
+    return Template(name, group, upload, options.get("output") != "log")
 
 
 def _is_usable(upload: Upload | None, files: Mapping[str, Any]) -> bool:

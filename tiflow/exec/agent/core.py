@@ -72,6 +72,7 @@ class _Placement(Struct):
     stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
     revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
     unreported: "_Unreported | None" = None  #: the task whose result or exception is being replicated
+    is_outdated: bool = False  #: whether its app has a new version, so that only its running tasks stay here
     calls: int = 0  #: its tasks that run in shared processes
 
 
@@ -163,6 +164,19 @@ class Agent:
                 self._end_waiting(placement, "canceled")
                 actions += self._stop(placement, placement.assignment.spec.grace_ms / 1_000, now)
         return actions + self._fill(now)
+
+    def release_outdated(self, placement_ids: Iterable[int], now: float) -> list[Action]:
+        """Release the tasks that have not started, so that they run the new version of their app."""
+        actions = self._check_lease(now)
+        for placement_id in placement_ids:
+            placement = self._placements.get(placement_id)
+            if placement is not None:
+                placement.is_outdated = True
+                self._end_waiting(placement, "released")
+        for slot, batch in enumerate(self._batches):
+            if batch is not None and batch.placement.is_outdated:
+                actions.append(Skip(slot, batch.number))
+        return actions
 
     def revoke_tasks(
         self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
@@ -784,7 +798,7 @@ class Agent:
         """Take the tasks of a batch from `start` on back: they wait again, or are released."""
         placement = batch.placement
         ending = placement.ending
-        if not ending and (self.draining or self.unhealthy or batch.resumed_at == math.inf):
+        if not ending and (self.draining or self.unhealthy or placement.is_outdated or batch.resumed_at == math.inf):
             ending = "released"
         if ending:
             self._report(batch, start, batch.stop, ending)

@@ -37,6 +37,7 @@ from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import is_ours
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.tls import open_aio_channel
+from tiflow.spec.calls import OUTDATED
 from tiflow.spec.rules import check_id
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
@@ -499,6 +500,9 @@ class Session:
             case "assignments":
                 self._check_term(message.assignments.term)
                 self._assign(message.assignments.assignments)
+            case "revoke" if message.revoke.reason == OUTDATED:
+                self._check_term(message.revoke.term)
+                self._runner.perform(self._agent.release_outdated(message.revoke.placements, now()))
             case "revoke":
                 self._check_term(message.revoke.term)
                 why = message.revoke.reason or "canceled"

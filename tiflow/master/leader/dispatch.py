@@ -28,7 +28,7 @@ from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Deleted, Group, Job, Placement, group_spec
 from tiflow.security.principal import STRANGER, Caller
-from tiflow.spec.calls import app_key, version_of
+from tiflow.spec.calls import OUTDATED, app_key, version_of
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP, Attachment, GroupSpec, Python
 
@@ -187,6 +187,14 @@ class Dispatcher:
             by_executor.setdefault(placement.executor, []).append(placement.id)
         for executor, placements in by_executor.items():
             self._send_revoke(executor, placements=sorted(placements))
+
+    def revoke_outdated(self, uids: Iterable[int]) -> None:
+        """Ask executors for the unstarted tasks of jobs that have moved to another version of their app. Later
+        sessions receive this when they open."""
+        for uid in uids:
+            for placement in self._machine.state.placements_of(uid):
+                if placement.spec is not None:
+                    self._send_revoke(placement.executor, placements=[placement.id], reason=OUTDATED)
 
     def _interrupt_members(self) -> None:
         """Stop the members of paused jobs and outdated job masters, which do not end by themselves."""

@@ -175,6 +175,7 @@ class Placer:
             return False
         async with self._lock:  # a plan that was made for the old version must not be applied after this command
             await self._faults.propose(command.uids, RebindJobs, lambda uid: uid)
+            self._dispatcher.revoke_outdated(command.uids)
         return True
 
     async def revoke(self) -> None:

@@ -23,6 +23,7 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
 from tiflow.security.signed import KEY_BYTES
+from tiflow.spec.calls import OUTDATED
 
 SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired
 
@@ -173,6 +174,8 @@ class Registration:
                 reason = CANCELED
             elif p.id in recall:
                 reason = DRAINED
+            elif p.spec is not None:
+                reason = OUTDATED
             else:
                 reason = interruption(job, p)
             if reason:
