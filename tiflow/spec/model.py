@@ -426,6 +426,23 @@ class GroupSpec(Record, frozen=True):
         return self.items_glob or self.items_file
 
 
+#: the options that become one field of a group, and that field
+GROUP_FIELDS = {
+    "timeout": "timeout_ms",
+    "grace": "grace_ms",
+    "selectors": "selectors",
+    "placement": "placement",
+    "ulimits": "ulimits",
+    "env": "env",
+    "secrets": "secrets",
+    "outputs": "outputs",
+    "setup": "setup",
+    "calls_per_worker": "calls_per_worker",
+    "keep_warm": "keep_warm_ms",
+    "isolated": "isolated",
+}
+
+
 class Call(Record, frozen=True):
     """What the caller of a deployed function has sent besides the arguments; see `tiflow.spec.deployed.calls`."""
 

@@ -27,6 +27,7 @@ from tiflow.spec.model import (
     DAY_MS,
     DELAY_MS_MAX,
     GRACE_MS_MAX,
+    GROUP_FIELDS,
     KEEP_MS_MAX,
     START_AT_MS_MAX,
     TASKS_PER_JOB_MAX,
@@ -462,21 +463,6 @@ def parsed(given: Mapping[str, Any], name: str) -> Any:
 
 
 _AMOUNTS = ("cpu", "memory", "gpu")
-#: the options that become one field of a group, and that field
-GROUP_FIELDS = {
-    "timeout": "timeout_ms",
-    "grace": "grace_ms",
-    "selectors": "selectors",
-    "placement": "placement",
-    "ulimits": "ulimits",
-    "env": "env",
-    "secrets": "secrets",
-    "outputs": "outputs",
-    "setup": "setup",
-    "calls_per_worker": "calls_per_worker",
-    "keep_warm": "keep_warm_ms",
-    "isolated": "isolated",
-}
 
 
 def with_call_options(group: GroupSpec, given: Mapping[str, Any], directory: str | None) -> GroupSpec:

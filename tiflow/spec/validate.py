@@ -20,6 +20,7 @@ from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
     DEFAULT_PROJECT,
+    GROUP_FIELDS,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
     RESOURCES_MAX,
@@ -37,7 +38,6 @@ from tiflow.spec.model import (
     Selector,
     encoded_bytes,
 )
-from tiflow.spec.options import FOLLOW_UPS, GROUP_FIELDS
 from tiflow.spec.packages import check_packages
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.secrets import check_secrets
@@ -128,7 +128,9 @@ def _is_callers_field(path: str) -> bool:
     field, _, part = path.partition(".")
     if field == "retry":
         return part in RetryPolicy.__struct_fields__
-    return field in ("env", "secrets", "resources") or path in (*GROUP_FIELDS.values(), *FOLLOW_UPS, "limits")
+    if field in ("env", "secrets", "resources"):
+        return True
+    return path in (*GROUP_FIELDS.values(), "limits", "on_failure", "on_success")
 
 
 def check_starts_at_once(spec: JobSpec, place: str, remedy: str) -> None:

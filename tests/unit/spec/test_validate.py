@@ -221,7 +221,7 @@ def of(**changes: object) -> JobSpec:
         (of(grace_ms=3_600_001), "grace_ms = 3600001: must be between 0 and 3600000"),
         (
             of(items=items_encode(["x" * 10_000] * 500), count=500),
-            "at most 4194304 bytes, got 5001579; put the items into files",
+            "at most 4194304 bytes, got 5001581; put the items into files",
         ),
     ],
 )

@@ -8,11 +8,10 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import JOB_FIELDS, with_job_options
 from tiflow.spec.limit_option import key_of
-from tiflow.spec.model import INLINE_BYTES_MAX, Call, GroupSpec, JobSpec, Python
+from tiflow.spec.model import GROUP_FIELDS, INLINE_BYTES_MAX, Call, GroupSpec, JobSpec, Python
 from tiflow.spec.options import (
     CALL_KINDS,
     FOLLOW_UPS,
-    GROUP_FIELDS,
     NEED_RETRIES,
     START,
     WORKFLOW,
