@@ -17,6 +17,7 @@ class Entry:
     debian_package: str = ""
     npm_package: str = ""
     script: str = ""  #: the file that runs the trial; "": the module `trial`
+    is_isolated: bool = False  #: whether it gets a network namespace, because no setting keeps it on loopback
 
     def has(self, measurement: str) -> bool:
         return any(measurement in names for names in self.trials.values())
@@ -102,6 +103,7 @@ CATALOG = {
         "handler with `ctx.run_typed` steps. Retries begin after 10 ms. The loss of a Restate node is not measured.",
         trials={"restate:Restate": ("idle", "call", "threads", "start", "workflow", "killed_process", "killed_node")},
         environment="restate",
+        is_isolated=True,
         npm_package="@restatedev/restate-server-linux-{architecture}@1.8.1",
     ),
     "dbos": Entry(
@@ -118,9 +120,9 @@ CATALOG = {
         "HyperQueue",
         MEMORY,
         "The `LocalCluster` of its Python package, without a journal. The output of commands is discarded. The "
-        "server and both workers share one process, so faults are not measured. It has no warm Python workers. "
-        "Its server listens on all interfaces while it is measured.",
+        "server and both workers share one process, so faults are not measured. It has no warm Python workers.",
         trials={"hyperqueue:HyperQueue": ("idle", "command")},
         environment="hyperqueue",
+        is_isolated=True,
     ),
 }

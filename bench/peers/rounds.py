@@ -20,6 +20,8 @@ from tests.support.leftovers import remove_cgroup
 
 TRIAL_S_MAX = 300
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+LOOPBACK_UP = 'PATH="$PATH:/usr/sbin" ip link set lo up && exec "$@"'
+OWN_NETWORK = ("unshare", "--map-root-user", "--net", "sh", "-c", LOOPBACK_UP, "sh")
 SCRATCH = "/var/tmp"  #: /tmp may be in memory, where fsync is free
 
 
@@ -41,8 +43,9 @@ def measure(names: Sequence[str], selected: Sequence[str], rounds: int) -> dict[
             log = install.TOOLS / "logs" / f"{name}-{number}.log"
             log.unlink(missing_ok=True)
             figures: Figures = {}
+            prefix = OWN_NETWORK if CATALOG[name].is_isolated else ()
             for arguments in _trials(name, _worth_repeating(selected, results[name])):
-                figures |= _trial([python, *arguments], variables, log)
+                figures |= _trial([*prefix, python, *arguments], variables, log)
             results[name].append(figures)
             outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
             print(f"round {number} of {rounds}, {name}: {outcome}", file=sys.stderr)

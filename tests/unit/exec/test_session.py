@@ -27,6 +27,7 @@ def idle_runner() -> Any:
         workers=SimpleNamespace(step_calls=StepCalls()),
         preparer=SimpleNamespace(activities=dict, blobs=Mock()),
         perform=lambda _: None,
+        boxes=list,
         on_change=None,
         stuck="",
         shares=SimpleNamespace(full_projects=[]),
