@@ -41,12 +41,13 @@ class Processes:
     def pickled(self):
         return calls.PickledFunction(self.client.task, None).pickled
 
-    def run(self, pickled):
+    def run(self, pickled, *args, resets=True):
         sys.modules["__main__"] = self.worker
         try:
-            self.calls.begin()
+            if resets:
+                self.calls.begin()
             function = self.calls._function(pickled, script.Loader())
-            return function, function()
+            return function, function(*args)
         finally:
             sys.modules["__main__"] = self.client
 
@@ -109,6 +110,26 @@ def test_a_call_does_not_see_what_an_earlier_call_has_changed(monkeypatch, body)
     pickled = processes.pickled()
 
     assert len({processes.run(pickled)[1] for _ in range(3)}) == 1
+
+
+REMEMBERS = """
+def task(customer):
+    global FIRST
+    try:
+        return FIRST
+    except NameError:
+        FIRST = customer
+        return FIRST
+"""
+
+
+def test_a_global_that_the_steps_of_a_workflow_share_does_not_reach_another_job(monkeypatch):
+    processes = Processes(monkeypatch, REMEMBERS)
+    pickled = processes.pickled()
+    processes.run(pickled, "ada")
+    processes.run(pickled, "ada", resets=False)  # as for a further step of the same workflow
+
+    assert processes.run(pickled, "bob")[1] == "bob"
 
 
 def test_a_large_constant_gets_no_snapshot(monkeypatch):

@@ -113,9 +113,11 @@ class Calls:
         if function is not None and (snapshot is None or script.restore(snapshot)):
             self._loaded[pickled] = function, snapshot
             return function
+        # A package is too large to keep, and a snapshot must not preserve the values that other calls have left.
+        may_keep = pickled[:1] != packing.PACKED and script.is_reset()
         loaded: Function = self._load("the function", pickled, loader)
         if not calls.goes_by_name(loaded):
-            if pickled[:1] == packing.PACKED:  # it is too large to keep
+            if not may_keep:
                 return loaded
             snapshot = loader.snapshot(loaded)
             if snapshot is None:  # it has state that calls must not share

@@ -95,8 +95,9 @@ class Snapshot:
             self._visit(self._attribute(definition, name))
         for name in dicts:
             self._visit_collection(self._attribute(definition, name))
-        if self._entry(self._main, definition.__qualname__) is definition:
-            self.globals[definition.__qualname__] = definition
+        own_name = definition.__qualname__
+        if self._entry(self._main, own_name) is definition:
+            self.globals[own_name] = definition
 
     def _visit_global(self, name: str) -> None:
         value = self._entry(self._main, name)

@@ -222,6 +222,18 @@ def begin() -> None:
         _complete.clear()
 
 
+def is_reset() -> bool:
+    """Whether `__main__` has no values of earlier calls. The steps of a workflow leave theirs, as do threads."""
+    main = sys.modules["__main__"]
+    if type(main) is not Main:
+        return False
+    for name, value in vars(main).copy().items():
+        is_initial = name in _initial_globals and _initial_globals[name] is value
+        if not (is_initial or name.startswith("__") or isinstance(value, ModuleType)):
+            return False
+    return True
+
+
 def _earlier_call_goes_on() -> bool:
     """Whether a call has left a thread that is meant to finish its work, for which it needs its globals."""
     if threading.active_count() == 1:
@@ -242,9 +254,7 @@ class Loader:
 
     def snapshot(self, function: object) -> Snapshot | None:
         """Return a snapshot of the function that was just loaded, if `restore` can replace another load."""
-        if self._has_lookups or _kept_attributes or type(sys.modules["__main__"]) is not Main:
-            return None
-        if _earlier_call_goes_on():  # `__main__` still has the globals of that call
+        if self._has_lookups or _kept_attributes:
             return None
         return snapshot_of(function)
 
