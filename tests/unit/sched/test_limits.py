@@ -181,6 +181,22 @@ def test_such_a_call_waits_briefly_if_its_executor_is_busy(leader: Leader, becom
     assert (second.executor == first.executor) == becomes_free
 
 
+def test_the_executor_for_which_such_a_call_waits_gets_no_further_backlog(leader: Leader):
+    group = GroupSpec("g", Python("m:f"), limits=(use(concurrency=1),))
+    leader.apply(SubmitJob(JobSpec("first", (group,)), "first", leader.now_ms))
+    (first,) = leader.run()
+    leader.event(first, "succeeded")
+    leader.submit("map", count=1_000)
+    (backlog,) = leader.run()
+    leader.event(backlog, "succeeded", 0, 8)
+    leader.register("idle")
+    leader.apply(SubmitJob(JobSpec("second", (group,)), "second", leader.now_ms))
+
+    assert {row.executor for row in leader.run()} == {"uid-idle"}
+    leader.event(backlog, "succeeded", 8, backlog.stop)
+    assert ("second", first.executor) in [(row.job_id, row.executor) for row in leader.run()]
+
+
 def test_only_tasks_that_may_start_ask_for_executors(leader: Leader):
     for id in "ab":
         leader.submit(id, count=500, limits=(use(concurrency=3),))

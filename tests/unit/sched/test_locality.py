@@ -77,6 +77,30 @@ def test_the_executor_with_most_of_the_data_comes_first_and_small_data_does_not_
     assert place(1, {halves[0]: "cd", halves[1]: "d"}, count=2, attachments=tuple(map(Attachment, halves))) == "da"
 
 
+@pytest.mark.parametrize("count", [4, 8])
+def test_new_short_calls_take_all_free_slots_before_a_backlog_near_their_data(count):
+    cluster = cluster_of(1)
+    group = GroupSpec("g", Command(("true",)), count, attachments=(Attachment(blob(1)),))
+    job = Job("j", 0, JobSpec("j", (group,)), "token", 0)
+    targets = dict.fromkeys(cluster.state.executors, 100)
+
+    places = first_places(cluster.state, job, new_groups(job), targets, held({blob(1): "d"}), own_depth=64)
+
+    assert Counter(names(places)) == dict.fromkeys("abcd", 1)
+
+
+def test_new_short_calls_take_all_free_slots_before_a_backlog_in_a_small_zone():
+    cluster = cluster_of(1, "a")
+    cluster.register("b", slots=3, labels={"name": "b"})
+    group = GroupSpec("g", Command(("true",)), 4, placement=PlacementPolicy(spread_over="name"))
+    job = Job("j", 0, JobSpec("j", (group,)), "token", 0)
+    targets = dict.fromkeys(cluster.state.executors, 100)
+
+    places = first_places(cluster.state, job, new_groups(job), targets, own_depth=64)
+
+    assert Counter(names(places)) == {"a": 1, "b": 3}
+
+
 def test_many_tasks_with_the_same_data_use_all_executors(place):
     counts = Counter(place(100, {blob(1): "cd"}, count=100, attachments=(Attachment(blob(1)),)))
 

@@ -229,12 +229,14 @@ class Candidates:
         _RoomHeap.among(self._rooms, positions, constraint).allocate(demand, count, shares)
         return [(self._rooms[i].executor, share) for i, share in shares.items()]
 
-    def reserve(self, demand: Demand, count: int) -> None:
+    def reserve(self, demand: Demand, count: int, preferred: set[str]) -> None:
         """Exclude suitable executors with `count` slots from the backlog, so that their slots become free. Executors
-        with the least work come first; slots that long tasks hold do not count."""
+        with a `preferred` uid come first, and then executors with the least work. Slots that long tasks hold do not
+        count."""
         rooms = [self._rooms[i] for i in self._matching(demand.constraint)]
         found = [room for room in rooms if _is_suitable(room, demand)]
         found.sort(key=lambda room: (room.running - room.executor.slots, room.executor.uid))
+        found.sort(key=lambda room: room.executor.uid not in preferred)
         for room in found:
             if count <= 0:
                 return

@@ -103,6 +103,13 @@ class LimitedTasks:
         for _, _, demand, count in self.first_tasks(queue):
             yield demand, min(count, most)
 
+    def warm_executors(self, queue: QueueKey) -> Iterator[str]:
+        """Yield the uids of the executors for which calls may wait; see `_needs_warm_executor`."""
+        for line in self._lines_of(queue):
+            bucket = self._serial_bucket(list(line.shared))
+            if bucket is not None and bucket in self._queues.warm and self._queues.head(line):
+                yield self._queues.warm[bucket]
+
     def _lines_of(self, queue: QueueKey) -> list[Line]:
         return list(islice(self._queues.open.get(queue, ()), LINES_MAX))
 

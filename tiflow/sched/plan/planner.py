@@ -149,8 +149,10 @@ def first_places(
         runs = _Runs(iter([(0, group.count, 1)]))
         count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
-            count = min(count, sum(room.free_for(own_depth) for room in free))  # the others get no preference
-            found = preferences(holders, job.spec.project, attachments, [range(count)])
+            starting = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
+            found = preferences(holders, job.spec.project, attachments, [range(starting)])
+        if found or demand.policy.spread_over:  # these rules would prefer a backlog to a free slot elsewhere
+            demand.constraint = replace(demand.constraint, depth=0)
         shares = allocate_near(candidates, demand, count, found) if found else candidates.allocate(demand, count)
         for executor, share in shares:
             places += _places(state, group, executor, runs, share)
@@ -466,13 +468,15 @@ class _Planner:
                 for demand, waiting in job_tasks.slot_demands() if lacks > 0 else ():
                     known = demands.get(demand.constraint, (demand, 0))[1]
                     demands[demand.constraint] = (demand, known + min(lacks, waiting))
+        warm: set[str] = set()
         for at, name in list(self._scans.limits.open):
             if at >= priority and self._quota(name) > 0:
+                warm.update(self._limited.warm_executors((at, name)))
                 for demand, count in self._limited.slot_demands((at, name), max(1, self._slots // 2)):
                     known = demands.get(demand.constraint, (demand, 0))[1]
                     demands[demand.constraint] = (demand, known + count)
         for demand, count in demands.values():
-            self._candidates.reserve(demand, count)
+            self._candidates.reserve(demand, count, warm)
 
 
 # ---- waiting tasks
