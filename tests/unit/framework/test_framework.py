@@ -221,7 +221,7 @@ def test_send_waits_while_the_queue_is_full():
 
 
 def test_queued_messages_are_delivered_as_soon_as_the_worker_runs(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(testing, "START_S", 7.0)
+    monkeypatch.setattr("tiflow.testing.job_types.START_S", 7.0)
 
     class Receiver(Worker):
         async def on_message(self, sender: str, message: Any) -> None:

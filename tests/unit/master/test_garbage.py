@@ -179,7 +179,7 @@ def end(placement: Placement) -> pb.TaskEvent:
 async def test_a_bug_in_the_state_machine_fails_only_the_job_that_causes_it(monkeypatch: pytest.MonkeyPatch):
     stage = await Stage().begin(3)
     state, place, count_used = stage.machine.state, tasks._place, tasks._count_used
-    monkeypatch.setattr(tasks, "_place", lambda d, group, p: place(d, group, p) if group.name != "a" else 1 / 0)
+    monkeypatch.setattr(tasks, "_place", lambda d, group, *p: place(d, group, *p) if group.name != "a" else 1 / 0)
     monkeypatch.setattr(tasks, "_count_used", lambda d, row, e: count_used(d, row, e) if row.group != "b" else 1 / 0)
     with capture_logs():
         for id in "abc":

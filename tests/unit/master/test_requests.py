@@ -22,6 +22,10 @@ from tiflow.security.principal import Caller, Principal
 #: requests that may have taken effect when their answer is lost
 WRITES = {
     "AddGroups",
+    "DeployApp",
+    "RollbackApp",
+    "DeleteApp",
+    "SetLimit",
     "CancelJob",
     "CancelTasks",
     "CloneJob",

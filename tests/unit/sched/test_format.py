@@ -135,7 +135,7 @@ def formats(annotation: Any, outer: tuple[type, ...] = ()) -> set[int]:
 
 
 SIZES = {"JOB_BYTES": 10_240, "GROUP_BYTES": 1_024, "CHUNK_BYTES": 1_024, "ROW_BYTES": 300, "RECORD_BYTES": 200}
-SIZES |= {"DEFERRED_BYTES": 500, "TEMPLATE_BYTES": 400}
+SIZES |= {"DEFERRED_BYTES": 500, "TEMPLATE_BYTES": 400, "LIMIT_BYTES": 1_024}
 IMPORTED = """
 import ast, re, sys
 import tiflow.sched.apply.machine
