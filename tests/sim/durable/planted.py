@@ -127,7 +127,7 @@ PLANTS = {
         (Edit(steps, "_begin_child", "child.key != key", "True"),), changes=_REBUILDS, seeds=(2,)
     ),
     "fence-from-attempt": Plant(
-        (Edit(perform, "perform", "attempt.fence", "attempt.number"),), changes=_RESTORES, seeds=(1,)
+        (Edit(perform, "perform", "key, attempt.fence", "key, attempt.number"),), changes=_RESTORES, seeds=(1,)
     ),
     "fence-without-clock": Plant(
         (Edit(tasks, "place_tasks", "command.first_id", "0"),), changes=_RESTORES, seeds=(1,)

@@ -9,6 +9,7 @@ from tests.sim.storage.clients import INLINE_BYTES_MAX
 from tests.sim.storage.world import FAULTS, StorageWorld
 from tiflow.master.archive import checkpoints, values
 from tiflow.master.archive import copy as archive_copy
+from tiflow.master.replica import proposer
 from tiflow.meta import archive_file, projector, schema
 from tiflow.raft.consensus.library import Limits
 from tiflow.sched.apply.archiving import prune
@@ -46,6 +47,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         mock.patch.object(archive_copy, "PAGE_JOBS", page_jobs),
         mock.patch.object(values, "ROUND_S", rng.choice((0.03, values.ROUND_S))),
         mock.patch.object(archive_file, "HORIZON_STEP", horizon_step),
+        mock.patch.object(proposer, "ENTRIES_IN_FLIGHT_MAX", 4),  # entries overlap, as they do on a busy leader
         mock.patch.object(prune, "DELETIONS_KEPT", 0),
         mock.patch.object(schema, "ensure"),
         mock.patch.multiple(projector, **PROJECTOR_INTERVALS),

@@ -419,7 +419,6 @@ def test_a_workflow_shows_its_steps_and_takes_a_signal(person: Person, cluster: 
     person.presses("Enter")
 
     person.sees("Succeeded", """call repr*Succeeded*{'by': 'ada'}""")
-    client.schedules.delete("approval")
     job.delete()
 
 
