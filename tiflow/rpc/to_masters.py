@@ -116,7 +116,7 @@ class MasterChannel:
         self.stale_address = ""  #: of a master that may answer reads from its own copy
         self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
         self.why_unavailable: Callable[[], str] = lambda: ""  #: for the error of such a call; "": unknown
-        self._calls = 0  #: since the last search for the leader
+        self._calls = 0  #: since a search for the leader was last considered
         self._searched_s = float("-inf")
         self.has_answered = False  #: whether a call has ever succeeded
         #: gets the error of a read that is about to fail in an outage, and returns whether to try again
@@ -201,8 +201,11 @@ class MasterChannel:
 
     def _count_call(self) -> None:
         self._calls += 1
-        if self._calls >= LEADER_SEARCH_CALLS and time.monotonic() >= self._searched_s + LEADER_SEARCH_S:
-            self._calls, self._searched_s = 0, time.monotonic()
+        if self._calls < LEADER_SEARCH_CALLS:
+            return
+        self._calls = 0  # even without a search, or the first call after each pause would compete with one
+        if time.monotonic() >= self._searched_s + LEADER_SEARCH_S:
+            self._searched_s = time.monotonic()
             if len(self.addresses) > 1:
                 with suppress(RuntimeError, TiflowError):  # no thread can be started, or a certificate is unreadable
                     channels = {address: self.channel(address) for address in (self.preferred, *self.addresses)}
