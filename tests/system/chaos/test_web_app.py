@@ -92,7 +92,7 @@ class Faults:
     "size",
     [
         pytest.param(Size(200, 1, 30, 3, 0.1), id="small"),
-        pytest.param(Size(20_000, 10, 300, 5, 0.02), id="full", marks=pytest.mark.tier(3)),
+        pytest.param(Size(20_000, 10, 150, 5, 0.02), id="full", marks=pytest.mark.tier(3)),
     ],
 )
 def test_accepted_orders_get_their_invoices_within_the_limits(
