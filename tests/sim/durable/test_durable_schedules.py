@@ -15,7 +15,7 @@ from tests.sim.durable.planted import PLANTS
 from tests.sim.durable.programs import STRAYS
 from tests.sim.durable.schedule import run, simulation
 from tests.sim.durable.world import Session
-from tests.sim.raft.runner import Task
+from tests.sim.raft.runner import find_planted_bug
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import CancelJob, DeleteJob, TaskEvent, TaskEvents
 from tiflow.spec import model, steps
@@ -104,16 +104,8 @@ def test_the_format_has_room_for_what_processes_send():
 @pytest.mark.tier(2)
 @pytest.mark.parametrize("name", [name for name, plant in PLANTS.items() if plant.seeds])
 def test_a_planted_bug_is_found(name):
-    """A change of the code can make seeds useless; this finds new ones:
-    `python -m tests.sim.durable --planted NAME --base 0 --steps 400`."""
-    for seed in PLANTS[name].seeds:
-        task = Task(seed, PLANTED_STEPS, name, name, "durable")
-        try:
-            task.run()
-        except AssertionError:  # a Violation, or one of `sched.query.invariants`
-            break
-    else:
-        pytest.fail("none of its seeds finds the bug")
+    """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""
+    task = find_planted_bug("durable", name, PLANTED_STEPS, AssertionError)  # includes `sched.query.invariants`
 
     task._replace(bug=None).run()
 

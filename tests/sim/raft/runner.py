@@ -11,6 +11,8 @@ from tests.sim.raft.planted import Plant, planted
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
 
+SEARCHED_SEEDS = 200  #: the rarest planted bugs appear in about one of 30 schedules
+
 
 class Task(NamedTuple):
     """A schedule to run. `bug` names the planted bug to apply, `weather` the planted bug whose weather is used."""
@@ -37,6 +39,23 @@ class Task(NamedTuple):
 
 def plants_of(simulation: str) -> Mapping[str, Plant]:
     return import_module(f"tests.sim.{simulation}.planted").PLANTS
+
+
+def find_planted_bug(simulation: str, name: str, steps: int, symptom: type[Exception]) -> Task:
+    """Return a schedule in which a planted bug raises `symptom`.
+
+    The seeds of the plant only save time. Any change to the size or the order of log entries turns a seed into a
+    different schedule, so the search goes on with other seeds, always in the same order.
+    """
+    seeds = dict.fromkeys((*plants_of(simulation)[name].seeds, *range(SEARCHED_SEEDS)))
+    for seed in seeds:
+        task = Task(seed, steps, name, name, simulation)
+        try:
+            task.run()
+        except symptom:
+            print(f"seed {seed} finds {name}")
+            return task
+    raise AssertionError(f"none of {len(seeds)} schedules finds the planted bug {name}")
 
 
 def attempt(task: Task) -> tuple[Task, str | None]:

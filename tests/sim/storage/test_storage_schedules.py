@@ -9,7 +9,7 @@ import pytest
 import structlog
 
 from tests.sim.raft.ledger import Violation
-from tests.sim.raft.runner import Task, disable_logging
+from tests.sim.raft.runner import disable_logging, find_planted_bug
 from tests.sim.storage.planted import PLANTS
 from tests.sim.storage.schedule import run
 
@@ -41,16 +41,8 @@ def test_schedules_make_progress_and_violate_no_invariant():
 @pytest.mark.tier(2)
 @pytest.mark.parametrize("name", PLANTS)
 def test_a_planted_bug_is_found(name):
-    """A change of the code can make seeds useless; this finds new ones:
-    `python -m tests.sim.storage --planted NAME --base 0 --steps 700`."""
-    for seed in PLANTS[name].seeds:
-        task = Task(seed, PLANTED_STEPS, name, name, "storage")
-        try:
-            task.run()
-        except Violation:
-            break
-    else:
-        pytest.fail("none of its seeds finds the bug")
+    """If this test has become slow, run it with `-s`, and put the printed seeds into planted.py."""
+    task = find_planted_bug("storage", name, PLANTED_STEPS, Violation)
 
     task._replace(bug=None).run()
 
