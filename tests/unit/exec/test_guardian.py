@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import itertools
 import json
 import os
 import resource
@@ -11,6 +12,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -18,7 +20,7 @@ from msgspec.structs import replace
 from tests.unit.exec.fake_leader import eventually
 from tiflow.daemon import eventloop
 from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.guardian import program, protocol
+from tiflow.exec.guardian import launchers, program, protocol
 from tiflow.exec.guardian import server as guardian
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
@@ -252,3 +254,26 @@ def test_background_processes_are_spared_before_their_command_is_reaped(sandbox,
         procs.kill(background, 9)
         os.waitpid(pid, 0)
         assert not guard._killed
+
+
+@pytest.mark.parametrize(("pause_s", "batches", "largest"), [(0.01, 10, 12), (0.6, 0, 0)])
+def test_launchers_are_forked_in_batches_while_commands_follow_quickly(
+    sandbox, monkeypatch, pause_s, batches, largest
+):
+    clock, fork = Mock(), Mock(side_effect=itertools.count(1 << 30))
+    monkeypatch.setattr(launchers, "time", clock)
+    monkeypatch.setattr(procs, "fork_for_exec", fork)
+    monkeypatch.setattr(socket, "send_fds", Mock())
+    agent_end, guardian_end = socket.socketpair()
+    forks = []
+    with agent_end, guardian_end:
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+        for number in range(200):
+            clock.monotonic.return_value = number * pause_s
+            guard._launchers.launch(command(), [])
+            guard._fork_launchers()
+            forks.append(fork.call_count)
+            fork.reset_mock()
+        guard._launchers.close_sockets()
+
+    assert [count for count in forks[-120:] if count] == [largest] * batches

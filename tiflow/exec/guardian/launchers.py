@@ -2,19 +2,23 @@
 
 Forking and entering a cgroup take several times as long as a short program. A launcher has done both, and waits for
 the message of a command.
+
+Launchers are forked in batches. After a fork, the guardian has a page fault on each page that it writes to, and these
+faults cost more than the fork. Forks in a row share them.
 """
 
 import os
 import socket
 import time
+from collections import deque
 from typing import NamedTuple
 
 from tiflow.exec.guardian import protocol
 from tiflow.exec.guardian.protocol import StartCommand
 
-READY_MAX = 2
-COMMANDS_MIN = 4  #: commands in a row, less than IDLE_S_MAX apart, after which there are launchers
-IDLE_S_MAX = 1.0
+BATCH_MAX = 12
+COMMANDS_PER_LAUNCHER = 3  #: a batch has one launcher for this many commands within RECENT_S
+RECENT_S = 1.0
 COMMAND_BYTES_MAX = 32 << 10  #: a larger command gets a new process, because sending it could block
 _FDS_MAX = 4
 
@@ -29,21 +33,17 @@ class Launchers:
 
     def __init__(self) -> None:
         self.ready: dict[int, Launcher] = {}  #: by pid, oldest first
-        self._commands = 0
-        self._last_command_s = float("-inf")
+        self._recent_s = deque[float](maxlen=BATCH_MAX * COMMANDS_PER_LAUNCHER)  #: the times of the last commands
 
-    @property
-    def wanted(self) -> bool:
-        """Whether another command is likely to follow soon."""
-        return self._commands >= COMMANDS_MIN and time.monotonic() - self._last_command_s < IDLE_S_MAX
+    def batch_size(self) -> int:
+        """Return how many commands are likely to follow soon."""
+        while self._recent_s and time.monotonic() - self._recent_s[0] >= RECENT_S:
+            self._recent_s.popleft()
+        return len(self._recent_s) // COMMANDS_PER_LAUNCHER
 
     def launch(self, command: StartCommand, fds: list[int]) -> Launcher | None:
         """Pass a command to a launcher and return it; None: the command needs a new process."""
-        now_s = time.monotonic()
-        if now_s - self._last_command_s >= IDLE_S_MAX:
-            self._commands = 0
-        self._commands += 1
-        self._last_command_s = now_s
+        self._recent_s.append(time.monotonic())
         if not self.ready:
             return None
         data = protocol.encode(command)

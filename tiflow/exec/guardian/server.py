@@ -102,7 +102,7 @@ class Guardian:
             if (ended and self._reap()) or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
                 self._check_killed()
             self._flush()
-            if not self._launchers.wanted:
+            if not self._launchers.batch_size():
                 self._kill_launchers()
             elif self._started and not ended and not self._unanswered and procs.boot_ns() < self._until_ns:
                 self._fork_launchers()
@@ -246,9 +246,11 @@ class Guardian:
             os.close(fd)
 
     def _fork_launchers(self) -> None:
+        if self._launchers.ready:
+            return
         guardian = os.getpid()
         with suppress(OSError):  # then the next command forks, and reports the error
-            while len(self._launchers.ready) < launchers.READY_MAX:
+            for _ in range(self._launchers.batch_size()):
                 name = f"l{next(self._launcher_numbers)}"
                 near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 with far:

@@ -117,9 +117,11 @@ class Sandbox:
         if listing is None:
             return
         private_paths.cover([os.path.dirname(policy.listing)])  # the mark comes before the list is read
-        listed = [path for path in private_paths.read(listing) if not private_paths.contains_any(path, policy.needed)]
+        visible = filter(namespaces.is_visible, private_paths.read(listing))
         os.close(listing)
-        private_paths.cover(listed, [box.path], layout.public_dir(layout.data_dir_of(box.path)))
+        exposed = [path for path in visible if not private_paths.contains_any(path, policy.needed)]
+        if exposed:
+            private_paths.cover(exposed, [box.path], layout.public_dir(layout.data_dir_of(box.path)))
 
     def _build(self, box: BoxSpec) -> list[int]:
         policy, path = self._policy, box.path
