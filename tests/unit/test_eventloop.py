@@ -3,8 +3,11 @@
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+
+from tiflow.daemon import eventloop
 
 ROOT = Path(__file__).parents[2]
 
@@ -30,3 +33,18 @@ def test_grpc_supports_the_chosen_experiments():
     use = "import grpc; grpc.insecure_channel('[::1]:1').close()"
     assert not run(f"from tiflow.daemon.eventloop import prepare_grpc; prepare_grpc(); {use}")
     assert "Unknown experiment" in run(f"import os; os.environ['GRPC_EXPERIMENTS'] = 'no_such'; {use}")
+
+
+def test_periodic_checks_share_their_wakeups_whenever_they_began(monkeypatch):
+    loop = Mock()
+    monkeypatch.setattr(eventloop.asyncio, "get_running_loop", lambda: loop)
+    wakeups = set()
+    for now_s, interval_s in ((100.0, 0.5), (100.123, 0.5), (100.499, 1.0), (101.7, 2.0)):
+        while now_s < 110:
+            loop.time.return_value = now_s
+            pause_s = eventloop.until_round_s(interval_s)
+            assert 0 < pause_s <= interval_s
+            now_s = round(now_s + pause_s, 3)
+            wakeups.add(now_s)
+
+    assert len(wakeups) == 20

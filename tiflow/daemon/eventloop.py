@@ -32,6 +32,22 @@ def run(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(supervise(main))
 
 
+def until_round_s(interval_s: float) -> float:
+    """Return the time until the clock of the event loop reaches the next multiple of `interval_s`."""
+    steps = max(1, round(interval_s / TIMER_STEP_S))
+    now = round(asyncio.get_running_loop().time() / TIMER_STEP_S)
+    return (steps - now % steps) * TIMER_STEP_S
+
+
+async def next_round(interval_s: float) -> None:
+    """Sleep for at most `interval_s`, between two rounds of a periodic check.
+
+    Waking an idle process costs more than most checks do. All rounds begin at multiples of their intervals, so the
+    checks of a process share their wakeups.
+    """
+    await asyncio.sleep(until_round_s(interval_s))
+
+
 class Wakeup:
     """Wakes one task that checks for work in a loop. It is cheaper than an Event with a timeout, because successive
     waits share a timer; so a wait may end early."""

@@ -1,6 +1,5 @@
 """Settings of the Python interpreter that keep the pauses of a master's event loop short."""
 
-import asyncio
 import gc
 import mmap
 import sys
@@ -8,6 +7,8 @@ import time
 from pathlib import Path
 
 import structlog
+
+from tiflow.daemon.eventloop import next_round
 
 #: while a thread computes, the event loop waits this long for the GIL after each system call; the default is 5 ms
 SWITCH_INTERVAL_S = 0.000_2
@@ -32,7 +33,7 @@ async def collect_garbage() -> None:
     gc.freeze()  # modules, and the tables of the state, live as long as the process
     lowest, collected_s = _resident_bytes(), time.monotonic()
     while True:
-        await asyncio.sleep(CHECK_S)
+        await next_round(CHECK_S)
         size, now_s = _resident_bytes(), time.monotonic()
         lowest = min(lowest, size)
         if size - lowest > max(GROWTH_BYTES_MIN, lowest * GROWTH_MAX) or now_s - collected_s > COLLECT_S_MAX:

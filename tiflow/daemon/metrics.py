@@ -13,11 +13,12 @@ from prometheus_client import Metric, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.utils import floatToGoString
 
+from tiflow.daemon.eventloop import until_round_s
 from tiflow.daemon.histogram import Histogram
 from tiflow.daemon.offload import offload
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-LAG_INTERVAL_S: Final = 0.25
+LAG_INTERVAL_S: Final = 0.5
 
 
 class MetricsPage:
@@ -75,8 +76,9 @@ class ProcessMetrics:
     async def measure_lag(self) -> None:
         """Measure how late a timer of the event loop is, until canceled."""
         while True:
-            due_s = time.monotonic() + LAG_INTERVAL_S
-            await asyncio.sleep(LAG_INTERVAL_S)
+            pause_s = until_round_s(LAG_INTERVAL_S)
+            due_s = time.monotonic() + pause_s
+            await asyncio.sleep(pause_s)
             self.lag_s = max(0.0, time.monotonic() - due_s)
             self._lag.observe(self.lag_s)
 

@@ -1,5 +1,6 @@
 """Wrong clocks are shown, and do no lasting harm."""
 
+import asyncio
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -78,3 +79,23 @@ async def test_a_leader_with_a_wrong_clock_uses_the_time_of_the_others_if_none_c
     await clocks.compare()
 
     assert (clocks.is_trusted(), round(clocks.now_ms(), -5), raft.transfer.called) == (True, 9_000_000, False)
+
+
+async def test_clocks_are_read_rarely_until_one_jumps(monkeypatch):
+    own, channels, rounds = Mock(), Mock(), Mock(return_value=0)
+    own.now_ms = lambda: 0 if rounds.call_count < 12 else 60_000
+    read_in_rounds = asyncio.Queue()
+
+    async def ask(*_, **__):
+        read_in_rounds.put_nowait(rounds.call_count)
+        return [MasterInfo(clock_at_ms=0)]
+
+    channels.ask = ask
+    monkeypatch.setattr("tiflow.master.replica.clocks.until_round_s", rounds)
+    monkeypatch.setattr("tiflow.master.replica.clocks.time", Mock(monotonic=lambda: 0.0))
+    running = asyncio.create_task(Clocks(own, Mock(term=1, is_leader=True), ["m2"], channels).run())
+
+    found = [await read_in_rounds.get() for _ in range(5)]
+
+    running.cancel()
+    assert found == [0, 5, 10, 12, 13]

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout
 from tiflow.exec.linux import task_user
@@ -198,7 +199,7 @@ class Boxes:
         """Let the clients in running tasks and in warm workers follow a rotation of the CA, until canceled."""
         while True:
             self._publish_ca()
-            await asyncio.sleep(PUBLISH_S)
+            await next_round(PUBLISH_S)
 
     def has_current_ca(self) -> bool:
         """Whether tasks trust the same CAs as the executor. They do not if their copy cannot be written."""

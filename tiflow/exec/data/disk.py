@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 import structlog
 
 from tiflow.config.executor import RetentionConfig
+from tiflow.daemon.eventloop import next_round
 from tiflow.exec.data import logs
 from tiflow.exec.linux import task_user
 
@@ -93,7 +94,7 @@ class DiskMonitor:
                 prune_at_s = time.monotonic() + PRUNE_S
                 await self._prune()
             self.check()
-            await asyncio.sleep(CHECK_S)
+            await next_round(CHECK_S)
 
     def check(self) -> None:
         problem = disk_problem(self._data_dir, self._retention.disk_reserve.bytes, unhealthy=bool(self._problem))

@@ -16,6 +16,7 @@ from pathlib import Path
 from msgspec import msgpack
 
 from tiflow.base.files import atomic_writer
+from tiflow.daemon.eventloop import next_round
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.data import disk, layout
 
@@ -49,19 +50,25 @@ class DiskShares:
             self._saved = msgpack.decode(await asyncio.to_thread(self._path.read_bytes), type=dict[int, str])
         self._projects = dict(self._saved)
         while True:
-            began_s = time.monotonic()
             recent, self._recent = self._recent, {}
             self.note(running())
             with suppress(OSError):  # the disk monitor reports a disk that fails
-                self.full_projects = await asyncio.to_thread(self._check, recent)
-            await asyncio.sleep(max(CHECK_S, PAUSE_FACTOR * (time.monotonic() - began_s)))
+                if recent or self._is_outdated(shutil.disk_usage(self._data_dir).free):
+                    began_s = time.monotonic()
+                    self.full_projects = await asyncio.to_thread(self._check, recent)
+                    await asyncio.sleep(PAUSE_FACTOR * (time.monotonic() - began_s))
+            await next_round(CHECK_S)
+
+    def _is_outdated(self, disk_free_bytes: int) -> bool:
+        free_bytes = max(0, disk_free_bytes - self._reserve_bytes)
+        return time.monotonic() >= self._save_at_s or abs(free_bytes - self._free_bytes) >= CHANGE_MIN * free_bytes
 
     def _check(self, recent: dict[int, str]) -> list[str]:
         self._projects |= recent
         usage = shutil.disk_usage(self._data_dir)
-        free_bytes, is_due = max(0, usage.free - self._reserve_bytes), time.monotonic() >= self._save_at_s
-        if not is_due and abs(free_bytes - self._free_bytes) < CHANGE_MIN * free_bytes:
+        if not self._is_outdated(usage.free):
             return self.full_projects
+        free_bytes, is_due = max(0, usage.free - self._reserve_bytes), time.monotonic() >= self._save_at_s
         self._free_bytes, limit_bytes = free_bytes, SHARE * free_bytes
         is_low = usage.used > limit_bytes
         if is_low or is_due:

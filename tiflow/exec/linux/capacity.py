@@ -7,6 +7,7 @@ all cgroups below it, so the lowest limit of a cgroup and its ancestors counts.
 import os
 import resource
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,15 +55,21 @@ def detect(root: str | Path = "/") -> Capacity:
 
 def is_memory_short(root: str | Path = "/") -> bool:
     """Return whether the machine or a cgroup of this process has little memory left. Cached files count as free."""
-    meminfo = Path(root, "proc/meminfo")
-    for directory in _cgroups(Path(root), "memory"):
+    meminfo = os.path.join(root, "proc/meminfo")
+    for directory in _memory_cgroups(root):
         for limit_file, usage_file, prefix in _MEMORY_FILES:
-            limit, usage = procs.text(directory / limit_file), procs.text(directory / usage_file)
-            if limit.isdigit() and usage.isdigit():
-                cached = sum(procs.counter(directory / "memory.stat", prefix + kind) for kind in _CACHES)
+            limit, usage = procs.text(f"{directory}/{limit_file}"), procs.text(f"{directory}/{usage_file}")
+            if limit.isdigit() and usage.isdigit() and int(limit) - int(usage) < FREE_MEMORY_MIN * int(limit):
+                cached = sum(procs.counter(f"{directory}/memory.stat", prefix + kind) for kind in _CACHES)
                 if int(limit) - int(usage) + cached < FREE_MEMORY_MIN * int(limit):
                     return True
     return procs.counter(meminfo, "MemAvailable:") < FREE_MEMORY_MIN * procs.counter(meminfo, "MemTotal:")
+
+
+@cache
+def _memory_cgroups(root: str | Path) -> tuple[str, ...]:
+    """An executor changes its cgroup only at its start, before it has worker processes."""
+    return tuple(map(str, _cgroups(Path(root), "memory")))
 
 
 def oom_kills(root: str | Path = "/") -> int:

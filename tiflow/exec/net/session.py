@@ -9,6 +9,7 @@ If the executor cannot reach the leader, another master relays the stream until 
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Iterable
 from math import ceil
 from random import Random
@@ -21,7 +22,7 @@ import structlog
 from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
-from tiflow.daemon.eventloop import Wakeup
+from tiflow.daemon.eventloop import Wakeup, next_round
 from tiflow.daemon.tasks import first
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
@@ -390,7 +391,7 @@ class Session:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
                 await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
             if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.unhealthy:
-                last_beat_at = now()
+                last_beat_at = now() - time.monotonic() % self._pace.interval_s  # in step with `next_round`
                 self._sent_unhealthy = self._agent.unhealthy
                 await self._send_heartbeat(stream)
             if now() >= kept_at:
@@ -459,8 +460,8 @@ class Session:
 
     async def _watch_leader(self) -> None:
         """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
-        while now() - self._received_at <= self._pace.silence_s_max:  # noqa: ASYNC110  there is no event to wait for
-            await asyncio.sleep(self._pace.keepalive_s)
+        while now() - self._received_at <= self._pace.silence_s_max:
+            await next_round(self._pace.keepalive_s)
         raise _Unreachable("the leader does not respond")
 
     async def _leave_relay(self, leader: str) -> None:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from tiflow.base import terminal
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
@@ -104,7 +105,7 @@ class TaskFiles:
     async def run(self) -> None:
         """Remove what is no longer needed, until canceled."""
         while True:
-            await asyncio.sleep(SWEEP_S)
+            await next_round(SWEEP_S)
             for key, download in list(self._downloads.items()):
                 assert download.task is not None
                 download.placements = set(filter(self._agent.has, download.placements))

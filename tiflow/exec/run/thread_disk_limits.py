@@ -6,6 +6,7 @@ Only the files in the attempt's box count. Memory and open files are limited by 
 import asyncio
 
 from tiflow.base.values import show_bytes
+from tiflow.daemon.eventloop import next_round
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk
 from tiflow.exec.linux import capacity, procs
@@ -28,7 +29,7 @@ class LimitEnforcer:
     async def run(self) -> None:
         """Check the running attempts and the idle worker processes periodically, until canceled."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await next_round(CHECK_S)
             self._runner.workers.trim()
             attempts = self._runner.processes()
             if attempts:

@@ -10,6 +10,7 @@ from typing import Any
 import structlog
 from msgspec import msgpack
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import InvalidArgument, NotFound, NotLeader, PermissionDenied, TiflowError
 from tiflow.master.archive import backup as backup_file
@@ -152,7 +153,7 @@ class StorageService:
     async def _release_files(self, term: int) -> None:
         """Let the masters delete the files of writes that have failed, even if no other write follows."""
         while True:
-            await asyncio.sleep(RELEASE_S)
+            await next_round(RELEASE_S)
             if self._values.is_used and (files_from := self._values.files_from(term)):
                 with suppress(TiflowError):
                     await self._proposer.propose(ReleaseFiles(files_from), term)

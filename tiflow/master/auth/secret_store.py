@@ -1,8 +1,8 @@
 """Encrypts the secrets of jobs, and decrypts them for the executors that run the jobs' tasks."""
 
-import asyncio
 import os
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.secret_keys import KEY_BYTES, SecretKeys
@@ -69,7 +69,7 @@ class SecretStore:
         while True:
             await self.fetch_keys()
             await self.keys.delete(self._replica.state.access.retired_keys)
-            await asyncio.sleep(FETCH_S)
+            await next_round(FETCH_S)
 
     def _used_keys(self) -> set[str]:
         return {one.key_id for one in self._replica.state.access.secrets.values()}

@@ -14,6 +14,7 @@ import structlog
 
 from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
+from tiflow.daemon.eventloop import until_round_s
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError, Unavailable
@@ -89,7 +90,7 @@ class BlobReplicator:
                     await self.sweep()
                 except Exception:  # scheduling must go on
                     log.exception("blobs_not_swept", throttle="blobs_not_swept")
-                pause_s = max(SWEEP_S, min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S))
+                pause_s = max(until_round_s(SWEEP_S), min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S))
                 self._due_s = began_s + pause_s
                 await asyncio.sleep(pause_s)
 

@@ -6,6 +6,7 @@ from time import monotonic
 
 from msgspec import Struct, json
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import TiflowError
 from tiflow.master.events.change_reader import ChangeReader, Reset
@@ -49,7 +50,7 @@ class Feed:
         while True:
             self.changes.trim(monotonic())
             self._status = None
-            await asyncio.sleep(1)
+            await next_round(1)
 
     async def subscribe(
         self, topics: frozenset[str], after: int | None, principal: Principal

@@ -5,6 +5,7 @@ from typing import NoReturn
 
 import structlog
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.framework.port import MOVED
 from tiflow.master.leader.dispatch import Dispatcher
 from tiflow.master.leader.placement import Placer
@@ -39,7 +40,7 @@ class Rebalancing:
     async def run(self) -> NoReturn:
         """Move workers until canceled."""
         while True:
-            await asyncio.sleep(ROUND_S)
+            await next_round(ROUND_S)
             try:
                 placement = await self._find()
             except Exception:  # an uneven distribution must not end the term

@@ -15,6 +15,7 @@ from tiflow.sched.plan.release import RELEASE_MAX, Cursors, releases
 from tiflow.sched.state.commands import ReleaseJobs
 
 CHECK_S = 0.5  #: longest time between two checks; the wall clock may be corrected meanwhile
+IDLE_S = 60.0  #: the same without deferred jobs; each round of the scheduling loop calls `wake`
 #: A search that finds nothing is followed by a pause of this many times its duration. It visits each lane that is
 #: due, and there may be thousands.
 PAUSE_FACTOR, PAUSE_S_MIN, PAUSE_S_MAX = 9, 0.005, 1.0
@@ -38,6 +39,8 @@ class Releaser:
 
     async def run(self) -> NoReturn:
         while True:
+            while not self._term.machine.state.deferred:
+                await self._wakeup.wait(IDLE_S)
             began_s = thread_time()
             cursors = self._cursors.copy()
             if await self._search():
@@ -50,8 +53,6 @@ class Releaser:
     async def _search(self) -> bool:
         """Give each lane one turn, so that a busy lane delays no other. Return whether any job was found."""
         state = self._term.machine.state
-        if not state.deferred:
-            return False
         # no delay ends by a clock that the other masters contradict
         self._searched_ms = self._term.proposer.wall_ms() if self._term.clocks.is_trusted() else 0
         search = releases(state, self._term.proposer.now_ms(), self._searched_ms, self._cursors)

@@ -11,6 +11,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.config.master import MasterConfig
+from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import (
     Internal,
     NoSpace,
@@ -153,7 +154,7 @@ class SchedulingLoop:
 
     async def _wait_for_work(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait until woken, or until the next lease, retry, deadline or schedule is due."""
-        waits = [1.0]
+        waits = [until_round_s(1.0)]
         leases_s = (self._leases.table.next_s(), self._pool_leases.next_s())
         waits += [lease_s - loop.time() for lease_s in leases_s if lease_s is not None]
         now_ms = self._proposer.now_ms()

@@ -18,13 +18,14 @@ from msgspec import Struct
 from tiflow.base.clock import Clock, proven_offset_ms
 from tiflow.base.values import OFFSET_MS_MAX
 from tiflow.config.master import MasterConfig
+from tiflow.daemon.eventloop import until_round_s
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels
 
 INTERVAL_S = 2.0
-FOLLOWER_INTERVAL_S = 10.0  #: a follower decides nothing by its clock, and compares at once when it is elected
+SETTLED_INTERVAL_S = 10.0  #: while all clocks agree; a new leader compares them at once
 ANSWER_S = 1.0
 RESIGN_PAUSE_S = 60.0  #: a transfer that fails blocks the log for seconds
 DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
@@ -112,13 +113,17 @@ class Clocks:
         while True:
             self._due.clear()
             await self.compare()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._interval_s()):
-                    await self._due.wait()
+            for _ in range(round(SETTLED_INTERVAL_S / INTERVAL_S)):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(until_round_s(INTERVAL_S)):
+                        await self._due.wait()
+                if self._due.is_set() or not self._is_settled():
+                    break
 
-    def _interval_s(self) -> float:
-        is_settled = len(self._readings) == len(self._others) and not self._differing
-        return FOLLOWER_INTERVAL_S if is_settled and not self._raft.is_leader else INTERVAL_S
+    def _is_settled(self) -> bool:
+        """Whether all clocks agreed at the last comparison, and this master's clock has not jumped since."""
+        agreeing = sum(abs(offset_ms) <= OFFSET_MS_MAX for offset_ms in self.offsets_ms().values())
+        return agreeing == len(self._others) and not self._differing
 
     async def compare(self) -> None:
         """Read all clocks, and give up the leadership if this one is wrong."""

@@ -6,7 +6,6 @@ state with the leader's. If no digest has a majority, it is unknown which state 
 scheduling pauses, and `tiflow raft status` shows the first revision that differs.
 """
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
 
@@ -14,6 +13,7 @@ import grpc
 import structlog
 from msgspec import Struct
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.errors import TiflowError
 from tiflow.master.replica.other_masters import OtherMasters
 from tiflow.master.replica.replica import Replica
@@ -87,7 +87,7 @@ class Comparison:
     async def run(self) -> None:
         compared = 0
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S if self.difference is None else RECHECK_INTERVAL_S)
+            await next_round(CHECK_INTERVAL_S if self.difference is None else RECHECK_INTERVAL_S)
             marks = self._machine.state.marks
             if self._members and marks and (marks[-1].revision != compared or self.difference is not None):
                 compared = await self._compare(marks[-1].revision) or compared

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import structlog
 
+from tiflow.daemon.eventloop import next_round
 from tiflow.errors import TiflowError
 from tiflow.master.context import Context
 from tiflow.master.server.requests import RequestRouter
@@ -18,7 +19,7 @@ log = structlog.get_logger()
 
 async def watch_callers(context: Context, requests: RequestRouter) -> None:
     while True:
-        await asyncio.sleep(CHECK_S)
+        await next_round(CHECK_S)
         context.authenticator.end_invalid()
         requests.limits.forget_idle()
 
@@ -53,4 +54,4 @@ async def keep_files(context: Context, requests: RequestRouter) -> None:
                 await requests.ask(
                     api.ShareToken(token.id, token.digest, context.config.advertise_addr), requests.own
                 )
-        await asyncio.sleep(CHECK_S if is_shared else SHARE_S)
+        await next_round(CHECK_S if is_shared else SHARE_S)

@@ -12,6 +12,7 @@ from starlette.routing import Route
 
 from tiflow import __version__
 from tiflow.config.executor_groups import parse_executor_groups
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
 from tiflow.daemon.pacing import in_slices
@@ -71,7 +72,7 @@ class Monitoring:
 
     async def _sample_refusals(self) -> None:
         while True:
-            await asyncio.sleep(refusals.INTERVAL_S)
+            await next_round(refusals.INTERVAL_S)
             if (leader := self._leader()) is None:
                 continue
             try:

@@ -15,6 +15,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.values import parse_address
+from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.master.api.access.joining import calls_from
 from tiflow.master.auth import founding
@@ -157,7 +158,7 @@ class OpenJoinService:
                     await self._remember_closing()
                 _log_changes(logged, info)
                 logged = info
-            await asyncio.sleep(CHECK_S)
+            await next_round(CHECK_S)
 
 
 def _log_changes(old: OpenJoinInfo | None, new: OpenJoinInfo) -> None:
