@@ -185,7 +185,7 @@ def test_the_ca_is_rotated_while_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             assert "master m1 lacks the new ca.pem" in refusal(cluster, *begin, "--timeout", "0")
             leader = cluster.wait_leader()
             install(new, places[leader], "ca.pem", "ca-key.pem")
-            eventually(lambda: f"master {leader} " not in (why := refusal(cluster, *finish)) and "e1" not in why)
+            eventually(lambda: f"master {leader} " not in (why := refusal(cluster, *finish)) and " e1 " not in why)
             cluster.kill(leader)
             cluster.wait_leader(other_than=leader)
             workload.check_progress()
