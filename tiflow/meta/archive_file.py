@@ -292,11 +292,13 @@ def _in_order(
 def _write_blobs(connection: sa.Connection, records: Sequence[JobRecord]) -> None:
     newest = {record.uid: record for record in records if record.job is not None or record.deleted}
     delete_rows(connection, (JOB_BLOBS,), newest)
+    rows = []
     for uid, record in newest.items():
         if record.job is not None and record.blobs:
             job = {"uid": uid, "ended_at_ms": record.job.ended_at_ms}
-            rows = [job | key.blob._asdict() | {"project": key.project, "use": use} for key, use in record.blobs]
-            connection.execute(JOB_BLOBS.insert(), rows)
+            rows += [job | key.blob._asdict() | {"project": key.project, "use": use} for key, use in record.blobs]
+    if rows:
+        connection.execute(JOB_BLOBS.insert(), rows)
 
 
 def _key_of(row: Any) -> Key:

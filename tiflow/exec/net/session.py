@@ -128,6 +128,7 @@ class Session:
         self._seq = 0  #: number of the last heartbeat
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
         self._wake = Wakeup()
+        self._collect_until = 0.0  #: until then, reports wait for the end of a backlog of short jobs
         self._flushed_at = 0.0
         self._refused_since: float | None = None
         self._received_at = 0.0
@@ -439,6 +440,8 @@ class Session:
     def _flush_at(self) -> float:
         """Return when to send the pending reports. Each batch costs a commit, so a busy executor collects them."""
         agent = self._agent
+        if now() < self._collect_until and any(one.tentative for one in agent.assignments()):
+            return self._collect_until
         if agent.waiting_tasks >= agent.slots:
             return self._flushed_at + BUSY_FLUSH_S
         if agent.outbox.in_flight:
@@ -564,6 +567,9 @@ class Session:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
                 text = f"the executor cannot accept this assignment: {error}"
                 self._agent.refuse(message.placement, message.start, message.stop, text)
+        # reports that wait already must not wait longer
+        if not self._agent.outbox.sendable and any(one.tentative for one in assignments):
+            self._collect_until = now() + BUSY_FLUSH_S
         self._runner.assign(assignments)
 
     def _check_term(self, term: int) -> None:

@@ -62,9 +62,6 @@ from tiflow.views.records import (
     TaskStep,
 )
 
-#: Concurrent submissions wait for a multiple of this time, so that they share an entry and a plan. gRPC accepts calls
-#: one by one, which would give each its own.
-GROUP_S = 0.01
 ENDED_PER_REPLY = 200
 
 
@@ -72,7 +69,6 @@ class JobService:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._proposer = context.proposer
-        self._submitting = 0
         self._submissions = Scope("submissions")
         self._reasons = WaitReasons()
 
@@ -88,18 +84,12 @@ class JobService:
         command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
         if (earlier := await self.check_id(command)) is not None:
             return earlier
-        self._submitting += 1
-        try:
-            if self._submitting > 1:
-                await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
-            # finish even if the caller disconnects: the lease of the job's client must begin
-            submission = self._submit(self._context.leader, command)
-            job = await asyncio.shield(self._submissions.spawn_contained(submission, expected=(TiflowError,)))
-            if leader.traces:
-                leader.traces.submitted(job.uid, received_at_ms)
-            return job
-        finally:
-            self._submitting -= 1
+        # finish even if the caller disconnects: the lease of the job's client must begin
+        submission = self._submit(self._context.leader, command)
+        job = await asyncio.shield(self._submissions.spawn_contained(submission, expected=(TiflowError,)))
+        if leader.traces:
+            leader.traces.submitted(job.uid, received_at_ms)
+        return job
 
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
         _, job = await self._context.find(await self._context.read(), request.id)
@@ -140,8 +130,9 @@ class JobService:
         return None
 
     async def _submit(self, leader: Leader, command: SubmitJob) -> JobInfo:
-        new = Job(command.spec.id, 0, bound(self._context.state, command.spec), command.token, 0)
-        leader.placer.place_new(new, new_groups(new))
+        if not self._proposer.submitters.are_many:  # otherwise one plan places all the jobs of the entry
+            new = Job(command.spec.id, 0, bound(self._context.state, command.spec), command.token, 0)
+            leader.placer.place_new(new, new_groups(new))
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
             leader.pool_leases.begin(job)

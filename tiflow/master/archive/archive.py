@@ -43,8 +43,10 @@ BEHIND_MAX = 200
 BEHIND_PAUSE_S = 0.02  #: between two checks whether the disk has caught up
 PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
 SHARED_PARTS_MAX, SHARED_BYTES_MAX = 8, 128 << 10  #: a smaller job shares its commits when it is unarchived
-#: Recently read jobs with this many result rows or bytes in memory are cached, because a reader sends many requests.
-CACHED_ROWS_MIN, CACHED_BYTES_MIN, CACHED_JOBS_MAX, CACHED_S = 1_000, 100_000, 4, 30.0
+#: Recently read jobs are cached, because a reader sends several requests. Few of them may be large, which means that
+#: they have this many result rows or bytes in memory.
+CACHED_SMALL_MAX, CACHED_LARGE_MAX, CACHED_S = 32, 4, 30.0
+LARGE_ROWS, LARGE_BYTES = 1_000, 100_000
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -57,6 +59,15 @@ class Retention(Struct, frozen=True):
     in_archive: Keep
     archive_bytes_max: int
     trusts_clock: Callable[[], bool]  #: no job expires by a clock that the other masters contradict
+
+
+class _Cached(Struct, frozen=True):
+    """A job that was read from the archive."""
+
+    state: State
+    position: int  #: of the archive before the read
+    until_s: float
+    is_large: bool
 
 
 class _Unarchiving(Struct, eq=False):
@@ -96,7 +107,7 @@ class Archive:
         self._changes = Scope("archive changes")
         self._unarchiving: list[_Unarchiving] = []  #: those that wait for the lock
         self._pinned: dict[int, float] = {}  #: by job uid: until when it is not pruned
-        self._cached: dict[str, tuple[State, float]] = {}  #: by job id, with the time until which it is kept
+        self._cached: dict[str, _Cached] = {}  #: by job id, the oldest first
         self._backups = 0  #: the number of backups that are being read
         self._blobs: list[tuple[Key, Use, Millis]] = []  #: the last answer of `blobs`
         self._blobs_of = 0, 0  #: the position of the archive and the time for which that answer was read
@@ -162,14 +173,25 @@ class Archive:
     async def _from_archive(self, job_id: str, uid: int) -> State | None:
         if not self.has_jobs:
             return None
-        known, _ = self._cached.get(job_id, (None, 0.0))
+        known, position = None, self._machine.state.archived
+        if cached := self._cached.get(job_id):
+            known = cached.state
+            if cached.position == position and uid in known.job_ids:
+                self._cache(job_id, known, position)
+                return known
         found = await self.read(lambda history: history.archived(job_id, uid, known))
-        if found is not None and (len(found.results) >= CACHED_ROWS_MIN or found.memory_bytes >= CACHED_BYTES_MIN):
-            self._cached.pop(job_id, None)  # moves it to the end
-            self._cached[job_id] = found, asyncio.get_running_loop().time() + CACHED_S
-            if len(self._cached) > CACHED_JOBS_MAX:
-                del self._cached[next(iter(self._cached))]
+        if found is not None:
+            self._cache(job_id, found, position)
         return found
+
+    def _cache(self, job_id: str, state: State, position: int) -> None:
+        is_large = len(state.results) >= LARGE_ROWS or state.memory_bytes >= LARGE_BYTES
+        self._cached.pop(job_id, None)  # moves it to the end
+        self._cached[job_id] = _Cached(state, position, asyncio.get_running_loop().time() + CACHED_S, is_large)
+        alike = [id for id, cached in self._cached.items() if cached.is_large == is_large]
+        most = CACHED_LARGE_MAX if is_large else CACHED_SMALL_MAX
+        if len(alike) > most:
+            del self._cached[alike[0]]
 
     def _is_archived(self, uid: int) -> bool:
         """Whether rows that were read for this job count: it was not deleted, and is not in the state."""
@@ -374,7 +396,7 @@ class Archive:
     def forget_old(self) -> None:
         now_s = asyncio.get_running_loop().time()
         self._pinned = {uid: until_s for uid, until_s in self._pinned.items() if until_s > now_s}
-        self._cached = {id: entry for id, entry in self._cached.items() if entry[1] > now_s}
+        self._cached = {id: entry for id, entry in self._cached.items() if entry.until_s > now_s}
 
     def _due(self) -> PruneJobs | None:
         state = self._machine.state

@@ -3,6 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import islice, takewhile
 from typing import TypeVar
 
@@ -26,6 +27,9 @@ WAIT_S = 4.0  #: time for which a read waits for the changes that were applied b
 #: Changes that wait for a disk that fails. Above this, they are fetched again later. A leader stops adding changes
 #: long before, so there is a master that has them.
 QUEUE_MAX = 100_000
+#: A transaction costs as much as dozens of jobs in it. So changes wait this long for further ones, unless there are
+#: this many, one is a deletion, or somebody needs them. The log has them in the meantime.
+COLLECT_S, COLLECT_MAX = 1.0, 100
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -46,6 +50,7 @@ class ArchiveCopy(ExternalState):
         self._is_open = self._is_damaged = False
         self._generation = 0  #: number of files that were set aside
         self._work, self._advanced = asyncio.Event(), asyncio.Event()
+        self._hurry = asyncio.Event()  #: ends the wait of COLLECT_S
         self._reading = Threads(2)
         machine.on_archived = self._add
 
@@ -79,6 +84,7 @@ class ArchiveCopy(ExternalState):
         if number > self._required:
             self._required = number
             self._work.set()
+            self._hurry.set()
         return self.position >= number
 
     def after_replaced_state(self) -> None:
@@ -95,6 +101,7 @@ class ArchiveCopy(ExternalState):
         self._is_damaged, self._is_open, self._extent = True, False, Extent()
         self._generation += 1
         self._work.set()
+        self._hurry.set()
 
     async def read(self, work: Callable[[ArchiveFile], T], position: int | None = None) -> T:
         """Run a query in a thread, once the copy has reached `position` or the current state. Raises Unavailable."""
@@ -102,6 +109,7 @@ class ArchiveCopy(ExternalState):
         try:
             async with asyncio.timeout(WAIT_S):
                 while self.position < position or not self._is_open:
+                    self._hurry.set()
                     await self._advanced.wait()
         except TimeoutError:
             raise Unavailable(f"the archive of this master is not complete yet: {self.error or 'wait'}") from None
@@ -129,6 +137,7 @@ class ArchiveCopy(ExternalState):
         """Write and fetch changes until canceled."""
         while True:
             self._work.clear()
+            self._hurry.clear()
             generation = self._generation
             try:
                 extent = await self._step()
@@ -143,6 +152,9 @@ class ArchiveCopy(ExternalState):
             self.error = ""
             if extent is None:
                 await self._work.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(COLLECT_S):
+                        await self._hurry.wait()
             elif generation == self._generation:
                 self._extent, self._is_open = extent, True
                 advanced, self._advanced = self._advanced, asyncio.Event()
@@ -153,6 +165,8 @@ class ArchiveCopy(ExternalState):
             self._queue.clear()
         self._queue.append((number, change))
         self._work.set()
+        if len(self._queue) >= COLLECT_MAX or change.deleted:
+            self._hurry.set()
 
     def _gap_end(self) -> int:
         """Return the last change that must come from another master; at most `position` if there is none."""

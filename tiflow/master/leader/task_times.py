@@ -12,9 +12,11 @@ BACKLOG_US = 100_000  #: work in the backlog of each slot, so that no slot idles
 
 #: A group of one task ends with its first measurement. It gets SMALL_BACKLOG if the last STREAK_MIN such groups with
 #: the same function or program took less than SHORT_US each, the last of them at most STREAK_MS ago.
-SMALL_BACKLOG = 4
+#: It gets TINY_BACKLOG if they took less than TINY_US on average.
+SMALL_BACKLOG, TINY_BACKLOG = 4, 16
 STREAK_MIN = 8
 SHORT_US = BACKLOG_US // SMALL_BACKLOG
+TINY_US = BACKLOG_US // TINY_BACKLOG // 2
 STREAK_MS = 1_000
 STREAKS_MAX = 1_000  #: functions and programs to remember
 
@@ -31,7 +33,8 @@ class TaskTimes:
 
     def __init__(self) -> None:
         self._mean_us: dict[_Key, float] = {}  #: ordered by the time of the last measurement
-        self._streaks: dict[int, tuple[int, Millis]] = {}  #: by `_code`: short runs in a row, log time of the last
+        #: by `_code`: the number of short runs in a row, their average time, and the log time of the last run
+        self._streaks: dict[int, tuple[int, float, Millis]] = {}
 
     def record(self, state: State, events: Iterable[pb.TaskEvent]) -> None:
         """Learn from events that are not applied yet."""
@@ -40,7 +43,7 @@ class TaskTimes:
                 continue
             spec = state.spec_of(state.groups[placement.uid, placement.group])
             if is_small(spec):
-                self._record_small(spec, event.kind == "succeeded" and event.run_us < SHORT_US, state.now_ms)
+                self._record_small(spec, event, state.now_ms)
             elif event.kind == "released":  # perhaps because the backlog was too large
                 self._mean_us.pop(_key(placement.uid, spec), None)
             elif event.run_us and event.stop > event.start:
@@ -49,11 +52,11 @@ class TaskTimes:
                 # adapt at once to slow batches: large backlogs withhold tasks from idle executors
                 self._mean_us[key] = max(each, old + (each - old) * TASK_US_WEIGHT)
 
-    def _record_small(self, spec: GroupSpec, is_short: bool, now_ms: Millis) -> None:
+    def _record_small(self, spec: GroupSpec, event: pb.TaskEvent, now_ms: Millis) -> None:
         code = _code(spec)
-        runs, _ = self._streaks.pop(code, (0, 0))
-        if is_short:
-            self._streaks[code] = runs + 1, now_ms
+        runs, mean_us, _ = self._streaks.pop(code, (0, event.run_us, 0))
+        if event.kind == "succeeded" and event.run_us < SHORT_US:
+            self._streaks[code] = runs + 1, mean_us + (event.run_us - mean_us) * TASK_US_WEIGHT, now_ms
             if len(self._streaks) > STREAKS_MAX:
                 del self._streaks[next(iter(self._streaks))]
 
@@ -68,10 +71,12 @@ class TaskTimes:
         if is_small(spec):
             if state.jobs[state.job_ids[uid]].queue_deadline_at_ms:  # which a placement would end
                 return 0
-            runs, at_ms = self._streaks.get(_code(spec), (0, 0))
+            runs, mean_us, at_ms = self._streaks.get(_code(spec), (0, 0, 0))
             # an executor returns only a first attempt if the estimate was wrong; see `Assignment.tentative`
             is_first = found.attempts <= found.running and not any(row.started for row in state.placements_of(uid))
-            return SMALL_BACKLOG if runs >= STREAK_MIN and state.now_ms - at_ms <= STREAK_MS and is_first else 0
+            if runs < STREAK_MIN or state.now_ms - at_ms > STREAK_MS or not is_first:
+                return 0
+            return TINY_BACKLOG if mean_us < TINY_US else SMALL_BACKLOG
         return self.measured_backlog(state, uid, spec)
 
     def measured_backlog(self, state: State, uid: int, spec: GroupSpec) -> int:

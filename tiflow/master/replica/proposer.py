@@ -3,6 +3,8 @@ the reply to its own command."""
 
 import asyncio
 from collections import deque
+from collections.abc import Sized
+from contextlib import suppress
 from typing import Any, TypeAlias, TypeVar
 
 from msgspec import msgpack
@@ -14,7 +16,7 @@ from tiflow.errors import NoSpace, NotLeader, ResourceExhausted, TiflowError, Un
 from tiflow.raft.node import RaftNode
 from tiflow.sched.apply.admission import admit, ends_work, spec_to_check
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import AnyCommand, encode_command, join_commands
+from tiflow.sched.state.commands import AnyCommand, SubmitJob, encode_command, join_commands
 from tiflow.sched.state.model import ENTRY_BYTES_MAX
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
@@ -24,6 +26,7 @@ from tiflow.spec.model import GroupSpec, JobSpec, Millis
 ENTRIES_IN_FLIGHT_MAX = 1
 FULL_ENTRIES_IN_FLIGHT_MAX = 64  #: the same if more commands wait than fit into one, so that slow disks keep up
 COMMANDS_PER_ENTRY_MAX = 40  #: an entry is applied without a pause, and a command takes about 0.1 ms
+GATHER_GAP_S, GATHER_S_MAX = 0.008, 0.04  #: an entry waits so long for the next submission, and for all of them
 QUEUE_MAX = 20_000  #: maximum number of queued commands; clients are refused above it
 QUEUE_BYTES_MAX = 256 << 20  #: maximum size of the queue; clients are refused above it
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry because it is overloaded, in seconds
@@ -50,11 +53,55 @@ class LogTime:
         return self.base_ms + int((monotonic_s - self._since_s) * 1_000)
 
 
+class Submitters:
+    """Lets concurrent submissions of jobs share an entry, and so also a plan and the messages to executors.
+
+    Clients that were answered together send their next requests one by one, and each would get an entry. So an entry
+    with a submission waits until it has as many as were recently pending at once. A single client never waits.
+    """
+
+    def __init__(self) -> None:
+        self._pending = 0  #: submissions that are queued or in flight
+        self._queued = 0
+        self._expected = 0  #: the highest `_pending` since the last entry with submissions began
+        self._arrived = asyncio.Event()
+
+    @property
+    def are_many(self) -> bool:
+        """Whether the next submission will probably share its entry with several others."""
+        return self._expected > 2
+
+    def add(self, reply: asyncio.Future[Any]) -> None:
+        self._pending += 1
+        self._queued += 1
+        self._expected = max(self._expected, self._pending)
+        self._arrived.set()
+        reply.add_done_callback(self._remove)
+
+    def _remove(self, _reply: asyncio.Future[Any]) -> None:
+        self._pending -= 1
+
+    async def gather(self, queue: Sized) -> None:
+        """Wait while further submissions are likely to arrive, and the commands in `queue` do not fill an entry."""
+        if not self._queued:
+            return
+        loop = asyncio.get_running_loop()
+        until_s, seen = loop.time() + GATHER_S_MAX, 0
+        while seen < self._queued < self._expected and len(queue) < COMMANDS_PER_ENTRY_MAX and loop.time() < until_s:
+            seen = self._queued
+            self._arrived.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(GATHER_GAP_S):
+                    await self._arrived.wait()
+        self._expected, self._queued = self._pending, 0
+
+
 class Proposer:
     """Proposes commands for all parts of this process. It lives as long as the process; `begin_term` resets its
     clock."""
 
     def __init__(self, raft: RaftNode, machine: Machine, clock: Clock) -> None:
+        self.submitters = Submitters()
         self._raft = raft
         self._machine = machine
         self._clock = clock
@@ -123,6 +170,8 @@ class Proposer:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._queue.append((data, future, ends_work(command)))
         self._queue_bytes += len(data)
+        if type(command) is SubmitJob:
+            self.submitters.add(future)
         self._start_entry()
         return await future
 
@@ -150,6 +199,7 @@ class Proposer:
     async def _propose_entry(self) -> None:
         # this task runs after all callers of the current loop iteration have queued their commands, which then share
         # the entry
+        await self.submitters.gather(self._queue)
         batch = self._next_batch()
         self._starting = False
         self._start_entry()  # for the commands that did not fit

@@ -210,6 +210,10 @@ class Candidates:
             return any(zone.heap for zone in zones.values())
         return bool(self._heap_for(demand.constraint).heap)
 
+    def has_room(self, depth: int) -> bool:
+        """Like `fits`, for a task that has this maximum backlog and no other requirements."""
+        return bool(self._heap_for(Constraint((), (), depth, pack=False)).heap)
+
     def allocate(self, demand: Demand, count: int) -> list[tuple[Executor, int]]:
         """Allocate room for up to `count` tasks. Return the executors, each once, with their numbers of tasks."""
         shares: dict[int, int] = {}

@@ -22,7 +22,7 @@ Before all of this, async calls join the shared processes that have room, which 
 
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from heapq import heappop, heappush
 from itertools import accumulate, islice
 from math import ceil
@@ -104,7 +104,7 @@ def plan(
         avoided: By group or by project: uids of executors that get none of its tasks.
         with_limits: False leaves out the tasks with limits, which are expensive to order without `scans`.
     """
-    depth = allowed_depth(state, depth)
+    depth = cache(allowed_depth(state, depth))
     planner = _Planner(state, now_ms, targets, budget, depth, scans, ending, keys, holders, avoided or {})
     if with_limits:
         planner.add_limited_tasks()
@@ -343,7 +343,7 @@ class _Planner:
         waiting = self._state.waiting
         for uid in sorted({*(self._state.of_job.keys() & waiting.keys()), *self._by_job, *others}):
             if any(self._depth(uid, name) for name in waiting.get(uid, ())):
-                spec = self._tasks_of(uid).job.spec
+                spec = self._state.jobs[self._state.job_ids[uid]].spec
                 queues.setdefault(spec.priority, {}).setdefault(spec.project, []).append(uid)
         if queues:
             hold_slots(self._state, self._rooms, self._depth)
@@ -351,9 +351,15 @@ class _Planner:
             self._reserve(priority)
             room = sum(room.free for room in self._rooms)
             by_project: dict[str, _Source] = {
-                name: _ProjectJobs(self._tasks_of, queue, len(queue)) for name, queue in queues[priority].items()
+                name: _ProjectJobs(self._tasks_of, filter(self._has_backlog_room, queue), len(queue))
+                for name, queue in queues[priority].items()
             }
             self._distribute(by_project, {}, room, backlog=True)
+
+    def _has_backlog_room(self, uid: int) -> bool:
+        """Whether any executor may have room for a job. This is much cheaper than to list the tasks of the job."""
+        depth = max(self._depth(uid, name) for name in self._state.waiting[uid])
+        return self._candidates.has_room(depth)
 
     def _begin_scan(self, key: QueueKey, queue: list[int], slots: int, cost_max: int) -> tuple[Scan, int]:
         """Return the scan of a queue, and the number of jobs that share the slots."""
@@ -463,6 +469,8 @@ class _Planner:
         jobs = sum(len(queue) for queue in queues)
         for queue in queues:
             for uid in self._sample(queue):
+                if all(self._depth(uid, name) for name in self._state.waiting[uid]):
+                    continue
                 job_tasks = self._tasks_of(uid)
                 lacks = max(1, self._slots // jobs) - job_tasks.running
                 for demand, waiting in job_tasks.slot_demands() if lacks > 0 else ():
