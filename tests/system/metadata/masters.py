@@ -60,7 +60,7 @@ class Master:
             if mirror and writes:
                 scope.spawn(mirror.run())
             yield Archive(machine, self, copy, checkpoints, mirror, replace(AT_ONCE, **retention), self._term)
-            await until(lambda: not copy.behind)
+            await until(lambda: copy.require(self.state.archived))
         if engine:
             engine.dispose()
 

@@ -10,8 +10,10 @@ from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import (
     CancelJob,
     RegisterExecutor,
+    SubmitJob,
     decode_entry,
 )
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 
 class LoneRaft:
@@ -57,6 +59,24 @@ async def test_concurrent_commands_share_an_entry_and_each_caller_gets_its_own_r
     assert [reply.name for reply in replies] == [f"e{n}" for n in range(100)]
     assert sum(len(decode_entry(entry).commands) for entry in raft.entries) == 100
     assert len(raft.entries) <= 4
+
+
+@pytest.mark.parametrize("clients", [1, 10])
+async def test_clients_that_submit_one_after_the_other_share_entries(monkeypatch, clients):
+    for name in ("GATHER_FACTOR", "GATHER_GAP_S", "GATHER_S_MAX"):
+        monkeypatch.setattr(f"tiflow.master.replica.proposer.{name}", 1e9)
+    proposer, raft = await _proposer()
+
+    async def submit_jobs(client: int) -> None:
+        for number in range(5):
+            spec = JobSpec(f"j{client}-{number}", (GroupSpec("g", Command(("true",))),))
+            await proposer.propose(SubmitJob(spec, spec.id, proposer.now_ms()))
+            for _ in range(10 * client):
+                await asyncio.sleep(0)
+
+    await asyncio.gather(*map(submit_jobs, range(clients)))
+
+    assert [len(decode_entry(entry).commands) for entry in raft.entries] == [clients] * 5
 
 
 async def test_a_rejection_only_reaches_its_own_caller():

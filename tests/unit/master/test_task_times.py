@@ -3,7 +3,7 @@
 import pytest
 
 from tiflow.master.leader.dispatch import assignment
-from tiflow.master.leader.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TaskTimes
+from tiflow.master.leader.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TINY_BACKLOG, TaskTimes
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.planner import first_places
@@ -60,6 +60,8 @@ def test_a_job_of_one_task_has_a_backlog_while_its_function_is_short_in_other_jo
         assert stage.backlog(waiting) == 0
         stage.measure(stage.place(stage.submit()), 1, 100)
 
+    assert stage.backlog(waiting) == TINY_BACKLOG
+    stage.measure(stage.place(stage.submit()), 1, 20_000)
     assert stage.backlog(waiting) == SMALL_BACKLOG
     assert stage.backlog(stage.submit(function="m:other")) == stage.backlog(stage.submit(2)) == 0
     assert stage.backlog(stage.submit(queue_timeout_ms=1_000)) == 0

@@ -2,6 +2,7 @@
 
 from collections import Counter, OrderedDict
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument, ResourceExhausted
+from tiflow.sched.plan import planner
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.candidates import distribute_evenly
 from tiflow.sched.plan.duties import next_due_ms, recalled
@@ -418,3 +420,14 @@ def test_the_explanation_includes_executors_without_a_session(cluster):
         "g: 1 of 1 tasks wait: 1 of 2 have no session with the leader, are stopping, or keep failing;"
         " 1 of 2 are draining"
     )
+
+
+def test_a_plan_lists_only_the_tasks_of_the_short_jobs_that_it_places(cluster):
+    executor = cluster.register(slots=1)
+    for number in range(50):
+        cluster.submit(f"j{number}")
+
+    with patch.object(planner, "_JobTasks", wraps=planner._JobTasks) as listed:
+        places = plan(cluster.state, cluster.now_ms, {executor.uid: DEEP}, depth=lambda uid, group: 4)
+
+    assert listed.call_count == len(places) == 5

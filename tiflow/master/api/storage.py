@@ -84,8 +84,8 @@ class StorageService:
             self.archive.mirror.projector.wake()
 
     def missing(self) -> int:
-        """Return how many changes of the archive and large checkpoints are not on this master's disk yet."""
-        return self._copy.behind + self._values.missing
+        """Return how many changes of the archive and large checkpoints this master still lacks."""
+        return self._copy.missing + self._values.missing
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `MetadataInfo`; none on a follower."""

@@ -74,6 +74,13 @@ class ArchiveCopy(ExternalState):
         """The number of changes that are known, but not on disk."""
         return max(0, self._machine.state.archived - self.position, self._required - self.position)
 
+    @property
+    def missing(self) -> int:
+        """Like `behind`, but 0 while a few changes from this master's own log only wait for their transaction."""
+        if not self.error and self.behind <= len(self._queue) < COLLECT_MAX:
+            return 0
+        return self.behind
+
     def needed(self, snapshot: bytes | None) -> int:
         try:
             return self._machine.state.archived if snapshot is None else decode_head(snapshot).archived

@@ -26,7 +26,10 @@ from tiflow.spec.model import GroupSpec, JobSpec, Millis
 ENTRIES_IN_FLIGHT_MAX = 1
 FULL_ENTRIES_IN_FLIGHT_MAX = 64  #: the same if more commands wait than fit into one, so that slow disks keep up
 COMMANDS_PER_ENTRY_MAX = 40  #: an entry is applied without a pause, and a command takes about 0.1 ms
-GATHER_GAP_S, GATHER_S_MAX = 0.008, 0.04  #: an entry waits so long for the next submission, and for all of them
+#: An entry waits for further submissions at most this many times as long as the last entry with submissions took. So
+#: a leader that has time to spare hardly waits.
+GATHER_FACTOR = 2
+GATHER_GAP_S, GATHER_S_MAX = 0.01, 0.05  #: the longest wait for the next submission, and for all of them
 QUEUE_MAX = 20_000  #: maximum number of queued commands; clients are refused above it
 QUEUE_BYTES_MAX = 256 << 20  #: maximum size of the queue; clients are refused above it
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry because it is overloaded, in seconds
@@ -64,6 +67,7 @@ class Submitters:
         self._pending = 0  #: submissions that are queued or in flight
         self._queued = 0
         self._expected = 0  #: the highest `_pending` since the last entry with submissions began
+        self._began_s = self._took_s = 0.0  #: of that entry
         self._arrived = asyncio.Event()
 
     @property
@@ -78,22 +82,24 @@ class Submitters:
         self._arrived.set()
         reply.add_done_callback(self._remove)
 
-    def _remove(self, _reply: asyncio.Future[Any]) -> None:
+    def _remove(self, reply: asyncio.Future[Any]) -> None:
         self._pending -= 1
+        self._took_s = reply.get_loop().time() - self._began_s
 
     async def gather(self, queue: Sized) -> None:
         """Wait while further submissions are likely to arrive, and the commands in `queue` do not fill an entry."""
         if not self._queued:
             return
         loop = asyncio.get_running_loop()
-        until_s, seen = loop.time() + GATHER_S_MAX, 0
+        until_s, seen = loop.time() + min(GATHER_FACTOR * self._took_s, GATHER_S_MAX), 0
         while seen < self._queued < self._expected and len(queue) < COMMANDS_PER_ENTRY_MAX and loop.time() < until_s:
             seen = self._queued
             self._arrived.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(GATHER_GAP_S):
+                async with asyncio.timeout_at(min(loop.time() + GATHER_GAP_S, until_s)):
                     await self._arrived.wait()
         self._expected, self._queued = self._pending, 0
+        self._began_s = loop.time()
 
 
 class Proposer:
