@@ -269,6 +269,7 @@ def test_map_cancels_its_remaining_calls_at_its_timeout(
 ):
     file, opened = str(tmp_path / "notes"), str(tmp_path / "gate")
     results = pool.map(pooled.hold, [file] * 9, map(str, range(9)), [opened] * 9, timeout=0.5)
+    eventually(lambda: client.job(pool.id).info().total == 9)  # calls that were never sent would not be counted
 
     with pytest.raises(TimeoutError):
         list(results)

@@ -98,6 +98,7 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
     repeatable: ClassVar[bool] = True  #: whether it may be sent again if its outcome is unknown
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
+    is_frequent: ClassVar[bool] = False  #: whether one stream can carry many such requests; see `rpc.channel`
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
 
     def __init_subclass__(cls) -> None:
@@ -121,6 +122,7 @@ class Task(Struct, frozen=True, forbid_unknown_fields=True):
 
 class SubmitJob(Request[JobInfo], frozen=True):
     right = Right(SUBMITTER, submits=True, spec="spec")
+    is_frequent = True
     spec: JobSpec
     token: Text  #: generated once per submission, so that the request can be repeated
     token_at_ms: AtMs
@@ -158,6 +160,7 @@ class StartCall(Request[JobInfo], frozen=True):
     """Start a job that calls a function of an app."""
 
     right = Right(SUBMITTER, submits=True, app="function")
+    is_frequent = True
     function: Text  #: APP/FUNCTION
     arguments: JsonArguments | EncodedArguments
     new_id: Text
@@ -443,10 +446,24 @@ GroupNames = Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(ma
 
 class AddGroups(Request[PoolInfo], frozen=True):
     right = Right(SUBMITTER, repeats=True, uid="uid")
+    is_frequent = True
     uid: Count  #: uid of the job
     number: Count  #: consecutive number of the first added group, from 1 on
     groups: Annotated[tuple[GroupSpec, ...], Meta(min_length=1, max_length=ADDED_GROUPS_MAX)]
     drop: GroupNames = ()  #: ended groups whose results were read
+    waiter: Task | None = None
+
+
+class AppendCalls(Request[PoolInfo], frozen=True):
+    """Add calls to a group that has their code and their options already."""
+
+    right = Right(SUBMITTER, repeats=True, uid="uid")
+    is_frequent = True
+    uid: Count
+    number: Count  #: from the same sequence as the numbers of `AddGroups`
+    group: Text
+    items: bytes  #: one block; see `spec.data.items`
+    drop: GroupNames = ()
     waiter: Task | None = None
 
 

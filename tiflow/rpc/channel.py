@@ -3,6 +3,10 @@
 grpcio runs native threads, which a forked child lacks and which gevent cannot schedule. This channel has no thread
 and no shared lock: each call takes a connection for itself, and the calling thread reads and writes it. A forked
 child closes its copies of the sockets. The interface is the part of `grpc.Channel` that clients use.
+
+Opening a stream costs both sides more than a small message does. So a stream can stay open after its reply, and the
+next call with the same headers on that connection only sends its message. The server may end such a stream between
+two requests, with the status OK. A request that crosses this end was not processed, and is sent in a new stream.
 """
 
 import base64
@@ -30,6 +34,7 @@ from h2.settings import SettingCodes
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.base.values import address_host, address_port
+from tiflow.rpc.metadata import STAYS_OPEN
 from tiflow.rpc.options import MESSAGE_BYTES_MAX
 from tiflow.rpc.status import UNSENT, CallError, Metadata, StatusCode
 from tiflow.security.principal import MASTER_HOST
@@ -40,6 +45,7 @@ PING_S, PONG_S = 5.0, 4.0  #: a call pings a silent server after the first time,
 IDLE_S_MAX = 20.0  #: an older connection is not reused, because firewalls drop idle connections silently
 IDLE_MAX = 16  #: connections that a channel keeps for later calls
 IDLE_READS_MAX = 4  #: a connection is not reused if the server keeps sending between calls
+OPEN_STREAM_BYTES_MAX = 32 << 10  #: a larger request has its own stream, for which the server waits longer
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
 _PREFIX = struct.Struct(">BI")  #: of a gRPC message: whether it is compressed, and its size
 _CODES = {str(code.value): code for code in StatusCode}
@@ -77,6 +83,7 @@ class _Connection:
         self.http = _Http()
         self.is_draining = False  #: whether the server accepts no further calls
         self.used_s = time.monotonic()
+        self.open_streams: dict[object, int] = {}  #: the streams that await another request, by their headers
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
@@ -125,6 +132,8 @@ class _Connection:
                 self.http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             elif isinstance(event, events.ConnectionTerminated):
                 self.is_draining = True
+            elif isinstance(event, events.StreamEnded | events.StreamReset):
+                self.open_streams = {key: id for key, id in self.open_streams.items() if id != event.stream_id}
         return received
 
     def is_reusable(self) -> bool:
@@ -170,6 +179,16 @@ class Channel:
 
     def unary_unary(self, path: str) -> "_Unary":
         return _Unary(partial(Call, self, path))
+
+    def exchange(self, path: str, request: bytes, timeout_s: float, metadata: Metadata) -> bytes:
+        """Return the reply to a request, and leave its stream open for the next request. Raises CallError."""
+        if len(request) <= OPEN_STREAM_BYTES_MAX:
+            call = Call(self, path, request, timeout_s, metadata, stays_open=True)
+            reply = next(call, None)
+            if reply is not None:
+                call.leave_open()
+                return reply
+        return _only_reply(Call(self, path, request, timeout_s, metadata))
 
     def unary_stream(self, path: str, **_: Any) -> Callable[..., "Call"]:
         return partial(Call, self, path)
@@ -241,7 +260,14 @@ class Call:
     """Yields the replies to a request, which is sent at the first `next`. Any thread can cancel it."""
 
     def __init__(
-        self, channel: Channel, path: str, request: bytes, timeout: float | None = None, metadata: Metadata = ()
+        self,
+        channel: Channel,
+        path: str,
+        request: bytes,
+        timeout: float | None = None,
+        metadata: Metadata = (),
+        *,
+        stays_open: bool = False,
     ) -> None:
         self._channel = channel
         self._deadline_s = math.inf if timeout is None else time.monotonic() + timeout
@@ -252,7 +278,8 @@ class Call:
         self._status: dict[str, str] | None = None  #: the headers that have ended the call
         self._headers: dict[str, str] = {}
         self._is_canceled = self._is_reading = False
-        self._request, self._request_headers = request, _request_headers(channel, path, timeout, metadata)
+        self._request, self._stays_open = request, stays_open
+        self._request_headers = _request_headers(channel, path, timeout, metadata, stays_open=stays_open)
         _remember(channel._calls, self)
 
     def __iter__(self) -> Self:
@@ -273,6 +300,15 @@ class Call:
         if message is None:
             raise StopIteration
         return message
+
+    def leave_open(self) -> None:
+        """End this call after its reply, and offer its stream to the next call."""
+        if not self._reset_once.acquire(blocking=False):  # another thread is canceling it
+            return
+        connection, self._connection = self._connection, None
+        if connection is not None and not (self._is_canceled or self._buffer):
+            connection.open_streams[self._request_headers] = self._stream
+            self._give_back(connection)
 
     def cancelled(self) -> bool:
         return self._is_canceled
@@ -336,8 +372,12 @@ class Call:
         self._connection = connection = self._channel._take_connection(self._check_wanted())
         self._check_wanted()
         http = connection.http
-        self._stream = http.get_next_available_stream_id()
-        http.send_headers(self._stream, self._request_headers)
+        self._stream = connection.open_streams.pop(self._request_headers, 0)
+        if self._stream:
+            self._headers[":status"] = "200"  # it came with the first reply
+        else:
+            self._stream = http.get_next_available_stream_id()
+            http.send_headers(self._stream, self._request_headers)
         left = memoryview(_PREFIX.pack(0, len(self._request)) + self._request)
         while left and self._status is None:
             size = min(len(left), http.local_flow_control_window(self._stream), http.max_outbound_frame_size)
@@ -346,7 +386,7 @@ class Call:
                 if len(self._buffer) > MESSAGE_BYTES_MAX:
                     raise ConnectionError("the server replies without reading the request")
                 continue
-            http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left))
+            http.send_data(self._stream, bytes(left[:size]), end_stream=size == len(left) and not self._stays_open)
             left = left[size:]
             connection.flush()
 
@@ -386,7 +426,9 @@ class Call:
             self._channel._idle.append(connection)
 
 
-def _request_headers(channel: Channel, path: str, timeout_s: float | None, metadata: Metadata) -> list[Any]:
+def _request_headers(
+    channel: Channel, path: str, timeout_s: float | None, metadata: Metadata, *, stays_open: bool
+) -> tuple[Any, ...]:
     headers: list[tuple[str, str | bytes]] = [
         (":method", "POST"),
         (":scheme", "http" if channel.tls is None else "https"),
@@ -395,11 +437,13 @@ def _request_headers(channel: Channel, path: str, timeout_s: float | None, metad
         ("te", "trailers"),
         ("content-type", "application/grpc"),
     ]
-    if timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
+    if timeout_s is not None and stays_open:
+        headers.append((STAYS_OPEN, str(math.ceil(timeout_s))))
+    elif timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
         headers.append(("grpc-timeout", f"{math.ceil(timeout_s)}S"))
     for key, value in metadata:
         headers.append((key, base64.b64encode(value) if isinstance(value, bytes) else value))
-    return headers
+    return tuple(headers)
 
 
 class _Unary:

@@ -13,6 +13,9 @@ FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a cal
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
 RENEWS = "tiflow-renewal-bin"  #: the proof of an executor that renews its certificate; see `prove_renewal`
 PROJECT = "tiflow-project"  #: see `Caller.project`
+#: the caller sends further requests in this stream, each after the last reply. The value is the time limit of each
+#: request in whole seconds
+STAYS_OPEN = "tiflow-stays-open"
 STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
 USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 

@@ -176,9 +176,12 @@ class MasterChannel:
             address = attempts.address
             metadata = self.metadata(address)
             try:
-                call = self.channel(address).unary_unary(api.path(kind))
+                channel = self.channel(address)
                 limit_s = attempts.attempt_s() if kind.repeatable else self.timeout_s
-                reply = call(data, timeout=limit_s, metadata=metadata)
+                if kind.is_frequent:
+                    reply = channel.exchange(api.path(kind), data, limit_s, metadata)
+                else:
+                    reply = channel.unary_unary(api.path(kind))(data, timeout=limit_s, metadata=metadata)
             except CallError as error:
                 if self._has_new_token(error, address, metadata):
                     continue

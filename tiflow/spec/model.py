@@ -20,6 +20,8 @@ SPEC_BYTES_MAX = 4 << 20
 STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 1_000_000
 QUOTA_MAX = 1_000_000_000  #: of the slots, tasks or jobs of a project
+#: number and size of the items up to which calls are appended to a group. Their results stay until it is dropped
+APPENDED_CALLS_MAX, APPENDED_BYTES_MAX = 64, 16 << 10
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result of a batch in the log; larger ones stay in the executor's store
 DURABLE_INLINE_BYTES_MAX = 4 << 10  #: the same with `GroupSpec.has_durable_result`; larger ones become blobs
@@ -414,6 +416,11 @@ class GroupSpec(Record, frozen=True):
         """Whether the result survives power cuts and the loss of a machine before the task counts as succeeded. That
         holds for a group of one task. Other groups, and the calls of a pool, are batches."""
         return self.count == 1 and not self.is_attached
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether `AppendCalls` can add tasks. Limits have keys and queues for the original tasks only."""
+        return self.is_attached and len(self.items) == 1 and not self.limits
 
     @property
     def is_attached(self) -> bool:

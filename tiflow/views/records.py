@@ -293,7 +293,7 @@ class PoolInfo(Struct, frozen=True):
     error: str = ""
     kept: tuple[str, ...] = ()  #: groups that could not be dropped because they have not ended
     preparing: tuple[str, ...] = ()  #: what executors do before calls can start
-    added: int = 0  #: number of the last group that was added
+    added: int = 0  #: number of the last addition of a group or of calls
 
 
 class ProjectInfo(Struct, frozen=True):

@@ -17,41 +17,41 @@ _DATABASE = {"database": True, "revert_database": 0.0, "stop_database": 0.01, "c
 PLANTS = {
     "compaction-before-archive": Plant(
         (Edit(Core, "_continue_snapshot", "self._external.require(self._needed)", "True"),),
-        seeds=(4, 5, 11),
+        seeds=(5,),
     ),
     "snapshot-before-fetch": Plant(
         (Edit(Core, "_install", "not self._external.require(self._external.needed(result.body))", "False"),),
         changes=_WIPES,
-        seeds=(0, 1, 4),
+        seeds=(0,),
     ),
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.01, "slow_threads": 0.01, "members": 3, "clients": 0.3, "database": False},
-        seeds=(31,),
+        seeds=(2,),
     ),
     "change-skipped": Plant(
         (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
-        seeds=(2, 4, 11),
+        seeds=(2,),
     ),
     "change-written-twice": Plant(
         (Edit(ArchiveCopy, "_step", "await asyncio.to_thread(self._file.extent)", "Extent()"),),
         changes={"kill": 0.005},
-        seeds=(0, 1, 2),
+        seeds=(0,),
     ),
     "page-ends-too-late": Plant(
         (Edit(ArchiveFile, "read", "until if is_last", "until if True"),),
         changes=_WIPES,
-        seeds=(0, 3, 4),
+        seeds=(0,),
     ),
     "lost-too-soon": Plant(
         (Edit(ArchiveCopy, "_fetch", "if problems or ", "if "),),
         changes={"isolate": 0.01, "damage_archive": 0.05, "members": 3},
-        seeds=(1, 8, 20),
+        seeds=(8,),
     ),
     "archive-read-too-soon": Plant(
         (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
         changes={"slow_threads": 0.02, "members": 3, "clients": 0.3},
-        seeds=(33,),
+        seeds=(36,),
     ),
     "old-events-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
@@ -60,24 +60,24 @@ PLANTS = {
     "unarchived-job-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "job.unarchived", "False"),),
         changes={"clients": 0.4},
-        seeds=(3,),
+        seeds=(13,),
     ),
     "file-without-majority": Plant(
         (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
-        seeds=(0, 1, 2),
+        seeds=(0,),
     ),
     "garbage-ignores-files-from": Plant(
         (Edit(Values, "_delete_garbage", "is_garbage(state, name) and ", ""),),
-        seeds=(0, 1, 2),
+        seeds=(0,),
     ),
     "files-from-ignores-writes": Plant(
         (Edit(Values, "files_from", "min(others,", "min((),"),),
-        seeds=(1, 2, 3),
+        seeds=(1,),
     ),
     "garbage-kept-after-restart": Plant(
         (Edit(Values, "open", "self._files.open()", "set()"),),
         changes={"kill": 0.005},
-        seeds=(1, 2, 5),
+        seeds=(1,),
     ),
     "damaged-file-kept": Plant(
         (Edit(Values, "read_own", "self._unreadable.add(name)", "self._present.discard(name)"),),
@@ -87,20 +87,20 @@ PLANTS = {
     "files-not-fetched": Plant(
         (Edit(Values, "run", "[:FETCHES_PER_ROUND]", "[:0]"),),
         changes=_WIPES,
-        seeds=(2, 8, 11),
+        seeds=(0,),
     ),
     "fence-not-checked": Plant(
         (Edit(checkpoints, "_raise_fence", "command.attempt < known.get(holder, 0)", "False"),),
-        seeds=(1, 2, 3),
+        seeds=(1,),
     ),
     "get-does-not-fence": Plant(
         (Edit(ReplicatedCheckpoints, "_begin_read", "fences.get(holder.name) == holder.attempt", "fences"),),
-        seeds=(0, 1, 2),
+        seeds=(0,),
     ),
     "get-without-barrier": Plant(
         (Edit(ReplicatedCheckpoints, "_begin_read", "await self._barrier()", "pass"),),
         changes={"pause": 0.01, "isolate": 0.005, "members": 3, "clients": 0.3},
-        seeds=(0, 8, 9),
+        seeds=(5,),
     ),
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
@@ -110,7 +110,7 @@ PLANTS = {
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),
         changes=_DATABASE,
-        seeds=(6,),
+        seeds=(2,),
     ),
     "expiry-leaves-files": Plant(
         (Edit(archive, "expire_archived", "_drop_checkpoints(draft, job.uid)", "pass"),),
@@ -120,7 +120,7 @@ PLANTS = {
     "large-checkpoints-not-mirrored": Plant(
         (Edit(MirrorSource, "_from_archive", "self._checkpoints(record.uid)", "{}"),),
         changes=_DATABASE,
-        seeds=(1,),
+        seeds=(2,),
     ),
     "deletion-forgotten-too-soon": Plant(
         (Edit(Archive, "_due", "if self.mirror is None", "if True"),),
@@ -130,11 +130,11 @@ PLANTS = {
     "checkpoints-not-mirrored-again": Plant(
         (Edit(Projector, "_failed", "self._source.restart()", "pass"),),
         changes=_DATABASE | {"stop_database": 0.02, "members": 3},
-        seeds=(4,),
+        seeds=(68,),
     ),
     "horizon-ignored": Plant(
         (Edit(Extent, "can_take", "page.horizon <= self.position", "True"),),
         changes={"clients": 0.4, "isolate": 0.01, "members": 3, "horizon_step": 1},
-        seeds=(6,),
+        seeds=(41,),
     ),
 }

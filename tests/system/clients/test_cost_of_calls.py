@@ -9,6 +9,7 @@ from collections import Counter
 from types import ModuleType
 
 import pytest
+from h2.connection import H2Connection
 
 import tiflow
 from tests.support.apps import write_app
@@ -21,7 +22,7 @@ CODE = "@tiflow.task\ndef same(x): return x\n"
 COUNTING = """
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.sessions.session import Session
-from tiflow.sched.apply import machine
+from tiflow.sched.apply import machine, pools
 
 record = open("counts", "ab", buffering=0)
 
@@ -34,12 +35,13 @@ def count(owner, name, word):
 
 count(machine, "decode_entry", b"entries")
 count(machine, "_apply_command", b"commands")
+count(pools, "insert_group", b"groups")
 count(Session, "queue", b"to_executor")
 count(TaskReports, "commit", b"from_executor")
 """
 OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
-OF_SUBMIT |= {"to_executor": 2, "from_executor": 1}
-BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "to_executor": 3}}
+OF_SUBMIT |= {"to_executor": 2, "from_executor": 1, "streams": 0, "groups": 0}
+BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "streams": 1, "to_executor": 3}}
 
 
 @pytest.mark.parametrize("way", BUDGETS)
@@ -56,6 +58,7 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
         monkeypatch.setattr(owner, name, counted)
 
     count(channel.Call, "_send", "requests")
+    count(H2Connection, "send_headers", "streams")
     count(pickler.Pickler, "__init__", "pickles")
     count(threading.Thread, "start", "threads")
     script = ModuleType("__main__")

@@ -47,7 +47,7 @@ ALLOWED = {
     "|GetApp|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
-    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|CloseGroups|CancelTasks|RenewClient"
+    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient"
     "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|PostToMember|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"

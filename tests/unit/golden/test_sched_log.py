@@ -32,6 +32,7 @@ from tiflow.sched.state.commands import (
     AddToken,
     AdmitExecutor,
     AnyCommand,
+    AppendCalls,
     AskOnce,
     BlockTasks,
     CancelJob,
@@ -574,7 +575,8 @@ class Recorder:
         )
         old = tuple(name for name in self.machine.state.group_names.get(job.uid, ()))
         add = AddGroup(job.uid, job.added + 1, group, old[:2])
-        self.propose(add, add)
+        append = AppendCalls(job.uid, job.added + 2, group.name, msgpack.encode([b"y"]), old[:1])
+        self.propose(add, add, append, append)
         if step % 3 == 1:
             self.propose(
                 CancelTasks(job.uid, group.name, 1, 3), CancelTasks(job.uid, old[0] if old else "", 0, 9, True)

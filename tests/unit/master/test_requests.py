@@ -22,6 +22,7 @@ from tiflow.security.principal import Caller, Principal
 #: requests that may have taken effect when their answer is lost
 WRITES = {
     "AddGroups",
+    "AppendCalls",
     "DeployApp",
     "RollbackApp",
     "DeleteApp",

@@ -49,10 +49,21 @@ def hang(request: bytes, context: Any) -> Iterator[bytes]:
         ended.wait()
 
 
+def number_three(requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
+    """The end of this stream always crosses the fourth request."""
+    for number, request in enumerate(requests):
+        if number == 3:
+            return
+        if request == b"fail":
+            context.abort(grpc.StatusCode.NOT_FOUND, "missing")
+        yield b"%d %s %s" % (number, request, dict(context.invocation_metadata())["user"].encode())
+
+
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
     methods = echo, repeat, too_much, fail_late, show_metadata, hang
     handlers = {method.__name__: grpc.unary_stream_rpc_method_handler(method) for method in methods}
+    handlers["number_three"] = grpc.stream_stream_rpc_method_handler(number_three)
     options = [("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)]
     with ThreadPoolExecutor(32) as threads:
         server = grpc.server(threads, [grpc.method_handlers_generic_handler("test", handlers)], options=options)
@@ -103,6 +114,20 @@ def test_a_canceled_call_never_disturbs_the_next_call_on_its_connection(address:
 
     with ThreadPoolExecutor(4) as cancelers, ThreadPoolExecutor(4) as callers:
         list(callers.map(work, range(200)))
+
+
+def test_requests_with_equal_metadata_share_a_stream_until_it_ends(address: str):
+    channel = Channel(address, None)
+
+    def ask(request: bytes, user: str = "a") -> bytes:
+        return channel.exchange("/test/number_three", request, 60, (("user", user),))
+
+    assert [ask(b"p"), ask(b"q", "b"), ask(b"r")] == [b"0 p a", b"0 q b", b"1 r a"]
+    assert channel.unary_unary("/test/echo")(b"between", timeout=60) == b"between"
+    assert [ask(b"s"), ask(b"t"), ask(b"u", "b")] == [b"2 s a", b"0 t a", b"1 u b"]
+    with pytest.raises(CallError, match="missing"):
+        ask(b"fail", "b")
+    assert ask(b"v", "b") == b"0 v b"
 
 
 async def test_a_server_that_is_stopping_can_still_call_its_peers(address: str):

@@ -33,6 +33,7 @@ from tiflow.sched.query.tasks import job_state
 from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
+    AppendCalls,
     AskOnce,
     BlockTasks,
     CancelJob,
@@ -68,7 +69,8 @@ from tiflow.sched.state.commands import (
     UpdateJob,
 )
 from tiflow.sched.state.model import JOB_TERMINAL, Job, JobState, Placement, Schedule, new_groups
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, RetryPolicy
+from tiflow.spec.data.items import items_encode
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, RetryPolicy
 
 
 class Rules(Base):
@@ -406,6 +408,17 @@ class Rules(Base):
         names = tuple(group.name for group in self.machine.state.groups_of(job)) if drop else ()
         number = job.added + off
         self.apply(AddGroup(job.uid, number, replace(spec, name=f"x{number % 3}"), names))
+
+    @rule(data=st.data(), count=st.integers(1, 3), off=st.sampled_from([1, 1, 1, 0, 2]), drop=st.booleans())
+    @precondition(lambda self: any(job.spec.open for job in self.jobs))
+    def append_calls(self, data: st.DataObject, count: int, off: int, drop: bool) -> None:
+        job = pick(data, [job for job in self.jobs if job.spec.open])
+        items, number = items_encode(range(count)), job.added
+        if (job.uid, "calls") not in self.machine.state.groups:
+            number += 1
+            spec = GroupSpec("calls", Python("m:f", attached=True), count, items, retry=THREE_ATTEMPTS)
+            self.apply(AddGroup(job.uid, number, spec))
+        self.apply(AppendCalls(job.uid, number + off, "calls", items[0], ("x0", "x1") if drop else ()))
 
     @rule(data=st.data(), failure=st.sampled_from(["", "", "its client is gone"]))
     @precondition(lambda self: self.jobs)

@@ -18,6 +18,7 @@ from tiflow.sched.state.attempt_log import last_steps
 from tiflow.sched.state.commands import (
     AddGroup,
     AnyCommand,
+    AppendCalls,
     AskOnce,
     BlockTasks,
     CancelJob,
@@ -254,6 +255,8 @@ class ReferenceModel:
                     self._add_run(self.schedules[command.name], reply.value)
             case AddGroup():
                 self._add(command, reply)
+            case AppendCalls():
+                self._append(command)
             case CloseGroups():
                 self._seal(command, reply)
             case CancelTasks():
@@ -374,6 +377,16 @@ class ReferenceModel:
                 job.drop(name)
             assert not group.after
             self._insert(job, group)
+
+    def _append(self, command: AppendCalls) -> None:
+        job = self.jobs[command.uid]
+        if command.number == job.numbers + 1:
+            assert job.open
+            assert not job.closed
+            job.numbers += 1
+            for name in command.drop:
+                job.drop(name)
+            job.tasks[command.group] += [Task() for _ in msgpack.decode(command.items)]
 
     def _insert(self, job: ModelJob, group: GroupSpec) -> None:
         assert job.open

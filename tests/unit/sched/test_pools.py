@@ -6,7 +6,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
-from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.errors import FailedPrecondition, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.archiving.prune import archive_of
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.duties import due
@@ -14,6 +14,7 @@ from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.tasks import results, tasks
 from tiflow.sched.state.commands import (
     AddGroup,
+    AppendCalls,
     CancelJob,
     CancelTasks,
     CloseGroups,
@@ -60,6 +61,42 @@ def test_an_open_job_ends_when_it_is_sealed_and_its_tasks_have_ended(cluster):
     assert cluster.state.jobs[job.id].ended_at_ms
     with pytest.raises(FailedPrecondition, match="takes no more groups: it is succeeded"):
         add(cluster, job, 2, name="late")
+
+
+def test_calls_are_appended_once_even_to_a_group_that_has_ended(cluster):
+    job, executor = open_job(cluster), cluster.register()
+    add(cluster, job, 1)
+    cluster.event(cluster.place(job, executor, 0, 1), "succeeded")
+
+    for _ in range(2):
+        cluster.apply(AppendCalls(job.uid, 2, "g", msgpack.encode([b"a", b"b"])))
+    cluster.apply(CloseGroups(job.uid))
+
+    assert msgpack.decode(cluster.state.groups[job.uid, "g"].spec.items[0]) == [b"", b"a", b"b"]
+    assert cluster.status(job) is JobState.RUNNING
+    cluster.event(cluster.place(job, executor, 1, 3), "succeeded")
+    assert cluster.status(job) is JobState.SUCCEEDED
+
+
+@pytest.mark.parametrize(
+    ("group", "items", "drop"),
+    [
+        ("missing", b"\x91\x00", ()),
+        ("g", b"\x91\x00", ("g",)),
+        ("g", b"\x90", ()),
+        ("g", b"\x92\x00", ()),
+        ("g", msgpack.encode([0] * 64), ()),
+        ("g", msgpack.encode([bytes(16 << 10)]), ()),
+    ],
+    ids=["no group", "dropped", "empty", "damaged", "too many", "too large"],
+)
+def test_calls_that_cannot_be_appended_change_nothing(cluster, group, items, drop):
+    job = add(cluster, open_job(cluster), 1)
+
+    with pytest.raises(Rejected):
+        cluster.apply(AppendCalls(job.uid, 2, group, items, drop))
+
+    assert (cluster.state.jobs[job.id].added, cluster.state.groups[job.uid, "g"].count) == (1, 1)
 
 
 def test_a_pool_without_groups_ends_when_it_is_sealed(cluster):

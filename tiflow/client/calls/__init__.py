@@ -11,6 +11,7 @@ A call passes through these stages. Only the first one runs in the user's thread
    outcomes and resolves each `future`, while `output` prints what the calls print. `link` has the threads that do
    this for all jobs of a queue.
 
+A few calls that need nothing new are appended to the newest group, so that only their arguments travel.
 Groups whose calls have succeeded are dropped from the job, and only their counts remain. Groups with a failure, or
 with the only copy of their output, stay. When a job has many of those, its lane continues in a new job.
 

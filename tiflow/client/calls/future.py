@@ -60,6 +60,7 @@ class CallFuture(InputFuture):
     job: Any = None  #: the `CallsJob` that has the call
     group: Any = None  #: the `SentGroup` of the call; None: it was not sent
     index = 0  #: position in the group
+    added: threading.Event  #: once it has a group: set when the masters have answered the request with the call
     is_claimed = False  #: whether a thread has taken over ending the future
     is_started = False
     is_wanted = True  #: whether a large result is fetched at once, and not only after `prefetch`
@@ -120,18 +121,23 @@ class CallFuture(InputFuture):
 
     def exception(self, timeout: Any = None) -> BaseException | None:
         timeout_s = seconds_of(timeout)
+        if not self.done():
+            self._wait(timeout_s)
+        try:
+            error = super().exception(0)
+        except CancelledError:
+            raise Canceled(f"the call of {self.function_name} was canceled") from None
+        if error is not None and (unread := vars(self).pop("_unread", None)) is not None:
+            self.queue.unread.remove(unread)
+        return error
+
+    def _wait(self, timeout_s: float | None) -> None:
         if timeout_s is None:
             self._check_may_wait()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while not self.done() and time.monotonic() < until_s:  # in steps, so that Ctrl-C is noticed
             with suppress(TimeoutError, CancelledError):
                 super().exception(min(until_s - time.monotonic(), WAIT_S_MAX))
-        if self.cancelled():
-            raise Canceled(f"the call of {self.function_name} was canceled")
-        error = super().exception(0)
-        if (unread := vars(self).pop("_unread", None)) is not None:
-            self.queue.unread.remove(unread)
-        return error
 
     def _check_may_wait(self) -> None:
         super()._check_may_wait()

@@ -33,7 +33,15 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec.data.blobs import ResultFile
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
-from tiflow.spec.model import POOL_BYTES_MAX, POOL_GROUPS_MAX, SPEC_BYTES_MAX, GroupSpec, JobSpec
+from tiflow.spec.model import (
+    APPENDED_BYTES_MAX,
+    APPENDED_CALLS_MAX,
+    POOL_BYTES_MAX,
+    POOL_GROUPS_MAX,
+    SPEC_BYTES_MAX,
+    GroupSpec,
+    JobSpec,
+)
 from tiflow.views.records import JobUpdate, PoolInfo
 
 COLLECT_S = 0.005  #: maximum time for collecting calls into a request
@@ -65,30 +73,62 @@ class Lane:
 
 
 class SentGroup:
-    """Calls with the same template that were sent together."""
+    """Calls with the same template that were sent together, or appended to those. Their futures keep it alive."""
 
     def __init__(self, template: Template, name: str) -> None:
         self.name = name
         self.futures: dict[int, CallFuture] = {}  #: by index, those that are not done
-        self.size_bytes = 0
-        self.added = Event()  #: set when the masters have answered the request with the group
+        self.size_bytes = self.items_bytes = 0
         self.started = 0  #: index up to which all calls were placed
         self.is_kept = not template.shows_output  #: whether it stays in the job, for its errors or its logs
+        #: whether calls may be appended. That delays the drop of the group, so it must not have large data
+        self.can_grow = not template.group.limits
 
 
 @dataclass
 class _Draft:
-    """The content of a group that the masters do not have yet."""
+    """The calls of a group that the masters do not have yet."""
 
     template: Template
     group: SentGroup
-    calls: list[Call] = field(default_factory=list)  #: they keep their blobs in the cluster
+    main: bytes = field(default_factory=pickler.dump_main)
     functions: dict[bytes, int] = field(default_factory=dict)  #: the position of each
+    start: int = 0  #: index of the first call; if it is not 0, the masters have the group
+    calls: list[Call] = field(default_factory=list)  #: they keep their blobs in the cluster
     attachments: Attachments = field(default_factory=Attachments)
+    added: Event = field(default_factory=Event)  #: see `CallFuture`
+
+    def add(self, call: Call) -> None:
+        future, group = call.future, self.group
+        future.added, future.index, future.group = self.added, self.start + len(self.calls), group
+        group.futures[future.index] = future
+        group.items_bytes += _item_bytes(call)
+        if call.blobs:
+            self.attachments.add(call.blobs, future.index)
+            group.can_grow = False
+        self.functions.setdefault(call.function, len(self.functions))
+        self.calls.append(call)
+
+    def continuation(self) -> "_Draft":
+        """Return an empty draft for further calls of the same group."""
+        return _Draft(self.template, self.group, self.main, self.functions, self.start + len(self.calls))
+
+    def can_append(self, calls: deque[Call]) -> bool:
+        """Whether these calls are few and small, and need no code or options that the group lacks."""
+        if self.group.is_kept or not self.group.can_grow or self.start + len(calls) > APPENDED_CALLS_MAX:
+            return False
+        for call in calls:
+            if call.blobs or call.template is not self.template or call.function not in self.functions:
+                return False
+        items_bytes = self.group.items_bytes + sum(map(_item_bytes, calls))
+        return items_bytes <= APPENDED_BYTES_MAX and self.main == pickler.dump_main()
+
+    def items(self) -> tuple[bytes, ...]:
+        return items_encode([call_item(self.functions[call.function], call.arguments) for call in self.calls])
 
     def spec(self, reader: str) -> GroupSpec:
         base = with_keys(self.template.group, [call.keys for call in self.calls])
-        work = replace(base.work, functions=tuple(self.functions), main=pickler.dump_main())
+        work = replace(base.work, functions=tuple(self.functions), main=self.main)
         if self.template.shows_output:
             work = replace(work, reader=reader)
         return replace(
@@ -96,7 +136,7 @@ class _Draft:
             name=self.group.name,
             work=work,
             count=len(self.calls),
-            items=items_encode([call_item(self.functions[call.function], call.arguments) for call in self.calls]),
+            items=self.items(),
             attachments=base.attachments + self.attachments.result(),
         )
 
@@ -120,10 +160,11 @@ class CallsJob:
         self._refused_s = math.inf  #: since when a quota refuses the next request
         self._groups: dict[str, SentGroup] = {}  #: groups with calls that are not done
         self._unsent: deque[list[_Draft]] = deque()  #: requests, of which the first may have taken effect
+        self._continuation: _Draft | None = None  #: of the newest group, so that calls keep their order
         self._droppable: set[str] = set()
         self._kept_groups = self._kept_bytes = 0
         self._to_cancel: set[tuple[str, int]] = set()
-        self._added = 0  #: number of groups that the masters have
+        self._added = 0  #: number of the last addition that the masters have
         self._call_count = 0  #: by which output is numbered
         self._shown_reasons: set[str] = set()
         self._has_outcome = False  #: whether a call has succeeded or failed
@@ -152,6 +193,7 @@ class CallsJob:
             return
         del group.futures[future.index]
         if future.cancelled():
+            group.can_grow = False  # the call may still leave a large result
             self._to_cancel.add((group.name, future.index))
             self._link.wake()
         if group.futures:
@@ -177,7 +219,7 @@ class CallsJob:
         sent = {(future.group.name, future.index): future for future in futures}
         try:
             for name, start, stop in _ranges(sent):
-                if not sent[name, start].group.added.wait(CANCEL_S_MAX):
+                if not sent[name, stop - 1].added.wait(CANCEL_S_MAX):
                     raise Unavailable("the masters do not answer")
                 request = api.CancelTasks(self.uid, name, start, stop)
                 for first, end in self._masters.call(request, timeout_s=CANCEL_S_MAX):
@@ -251,9 +293,9 @@ class CallsJob:
             self._show_why_calls_wait()
             return
         self._ready_s = time.monotonic()
-        unsent = {draft.group.name for drafts in self._unsent for draft in drafts}
+        unsent = {draft.group.name: draft.start for drafts in self._unsent for draft in drafts}
         with self._lock:
-            to_cancel = {call for call in self._to_cancel if call[0] not in unsent}  # those that the masters have
+            to_cancel = {(name, index) for name, index in self._to_cancel if index < unsent.get(name, math.inf)}
             sends, seals = self.pending and self._has_room(), self._must_seal()
             if seals:
                 self.accepts_calls = False
@@ -298,7 +340,7 @@ class CallsJob:
     def _show_why_calls_wait(self) -> None:
         """Nothing was sent for a while. If no call has started either, the user may wait forever."""
         with self._lock:
-            waits = self._groups and not any(group.started for group in self._groups.values())
+            waits = self._groups and not any(future.is_started for future in self.futures())
         if waits and self._link.output.is_shown:
             with suppress(TiflowError):
                 reasons = self._masters.call(api.GetJob(id=self.id), timeout_s=REASON_S_MAX).waiting
@@ -321,7 +363,7 @@ class CallsJob:
             drafts = self._take_pending()
         for draft in drafts:
             if draft.template.shows_output:
-                self._link.output.add_group(draft.group.name, draft.template.name, self._call_count)
+                self._link.output.add_group(draft.group.name, draft.template.name, self._call_count - draft.start)
                 self._call_count += len(draft.calls)
             if draft.template.group.packages is not None:  # the replies tell of builds
                 self._renew_s = min(self._renew_s, 2.0)
@@ -333,13 +375,15 @@ class CallsJob:
         """Distribute pending calls over groups, one for each template, until they fill a request."""
         drafts: dict[Template, _Draft] = {}
         count = size_bytes = 0
+        if self._continuation is not None and self._continuation.can_append(self.pending):
+            drafts[self._continuation.template] = self._continuation
         while self.pending and count < REQUEST_CALLS_MAX and size_bytes < REQUEST_BYTES:
             call = self.pending[0]
             future, draft = call.future, drafts.get(call.template)
             if future.is_claimed:
                 self.pending.popleft()
                 continue
-            more = len(call.arguments) + 16 + 100 * len(call.blobs)
+            more = _item_bytes(call) + 100 * len(call.blobs)
             for key in call.keys:
                 more += 4 * len(key) + 3  # in UTF-8
             if draft is None:
@@ -356,39 +400,45 @@ class CallsJob:
                 group = SentGroup(
                     call.template, f"{_identifier(call.template.name)}-{next(self._link.group_numbers)}"
                 )
-                self._groups[group.name] = group
                 draft = drafts[call.template] = _Draft(call.template, group)
             count += 1
             size_bytes += more
             draft.group.size_bytes += more
-            future.group, future.index = draft.group, len(draft.calls)
-            draft.group.futures[future.index] = future
-            if call.blobs:
-                draft.attachments.add(call.blobs, future.index)
-            draft.functions.setdefault(call.function, len(draft.functions))
-            draft.calls.append(self.pending.popleft())
-        return list(drafts.values())
+            draft.add(self.pending.popleft())
+        taken = [draft for draft in drafts.values() if draft.calls]
+        for draft in taken:
+            self._groups[draft.group.name] = draft.group
+            self._droppable.discard(draft.group.name)
+            self._continuation = draft.continuation()
+        return taken
+
+    def _request(self, drafts: list[_Draft], drop: tuple[str, ...]) -> api.Request[PoolInfo]:
+        first, number = drafts[0], self._added + 1
+        if first.start:
+            return api.AppendCalls(self.uid, number, first.group.name, first.items()[0], drop, own_task())
+        specs = tuple(draft.spec(self._link.output.reader) for draft in drafts)
+        return api.AddGroups(self.uid, number, specs, drop, own_task())
 
     def _add_groups(self) -> None:
         """Send the first of the unsent requests."""
         drafts, refused = self._unsent[0], []
-        specs = tuple(draft.spec(self._link.output.reader) for draft in drafts)
-        with self._lock:
-            drop = tuple(self._droppable)
+        with self._lock:  # a group whose calls were all canceled on their way is dropped by a later request
+            drop = tuple(self._droppable - {draft.group.name for draft in drafts})
         try:
-            kept = self._call(api.AddGroups(self.uid, self._added + 1, specs, drop, own_task())).kept
+            kept = self._call(self._request(drafts, drop)).kept
             self._added += len(drafts)
         except Rejected as error:
-            is_wanted = any(draft.group.futures for draft in drafts)  # not all calls were canceled
+            is_wanted = any(not call.future.is_claimed for draft in drafts for call in draft.calls)
             if is_wanted and isinstance(error, ResourceExhausted) and self._waits_for_quota():
                 return
+            self._continuation = None
             kept, refused = drop, self._take_refusal(drafts, error)
         else:
             self._refused_s = math.inf
         self._unsent.popleft()
         self._unsent.extend([draft] for draft in refused)
         for draft in drafts[: len(drafts) - len(refused)]:
-            draft.group.added.set()
+            draft.added.set()
         with self._lock:
             self._droppable -= set(drop).difference(kept)
             if not self._has_room():  # groups can be dropped after their results were read
@@ -426,6 +476,7 @@ class CallsJob:
             if future is None:  # the call was canceled, or it has run twice
                 continue
             if isinstance(outcome.data, Kept):
+                group.can_grow = False
                 with self._lock:
                     self._queue.release(future)
                     self.fetch(outcome, future)
@@ -491,6 +542,10 @@ class CallsJob:
         with self._lock:
             self._queue.left.add(future)
         return of_outcome(file.blob, upload)
+
+
+def _item_bytes(call: Call) -> int:
+    return len(call.arguments) + 16  # with a reserve for its encoding
 
 
 def _identifier(name: str) -> str:

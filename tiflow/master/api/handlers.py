@@ -101,6 +101,7 @@ class Services:
             api.ListSteps: self.jobs.list_steps,
             api.StartCall: self.calls.start_call,
             api.AddGroups: self.pools.add_groups,
+            api.AppendCalls: self.pools.append_calls,
             api.CloseGroups: self.pools.close_groups,
             api.CancelTasks: self.pools.cancel_tasks,
             api.WatchCalls: self.pools.watch_calls,

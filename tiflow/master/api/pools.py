@@ -1,7 +1,7 @@
 """The handlers for pools: open jobs, to which a client adds groups of tasks for as long as it renews its lease."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 from msgspec.structs import replace
 
@@ -14,12 +14,14 @@ from tiflow.rpc import api
 from tiflow.sched.apply.pools import revoked_ranges
 from tiflow.sched.state.commands import (
     AddGroup,
+    AppendCalls,
     CancelTasks,
     CloseGroups,
 )
 from tiflow.sched.state.model import Group, Job, job_state
 from tiflow.security.principal import Caller
-from tiflow.spec.model import DEFAULT_RETRY
+from tiflow.spec.data.items import items_in
+from tiflow.spec.model import DEFAULT_RETRY, GroupSpec
 from tiflow.views.records import (
     JobUpdate,
     PoolInfo,
@@ -51,15 +53,34 @@ class PoolService:
             job = await self._proposer.propose(commands[0])
         else:
             job = (await asyncio.gather(*map(self._proposer.propose, commands)))[-1]
-        leader.pool_leases.renew(uid)
-        kept = self._remove_data(leader, uid, request.drop)
+        return self._after_addition(leader, job, request.groups, request.drop)
+
+    async def append_calls(self, request: api.AppendCalls, caller: Caller) -> PoolInfo:
+        uid, state, leader = request.uid, self._context.state, self._context.leader
+        self._context.record_wait(request.waiter, uid)
+        group, specs = state.groups.get((uid, request.group)), []
+        if group is not None and group.spec is not None and group.spec.can_grow:
+            specs.append(group.spec)
+            if not group.fresh:
+                grown = replace(group, count=group.count + items_in(request.items))
+                leader.placer.place_new(state.job_of(uid), [grown])
+        job = await self._proposer.propose(
+            AppendCalls(uid, request.number, request.group, request.items, request.drop)
+        )
+        return self._after_addition(leader, job, specs, request.drop)
+
+    def _after_addition(
+        self, leader: Leader, job: Job, specs: Sequence[GroupSpec], drop: tuple[str, ...]
+    ) -> PoolInfo:
+        leader.pool_leases.renew(job.uid)
+        kept = self._remove_data(leader, job.uid, drop)
         if self._context.state.has_waiting():
             leader.wake()
         info = self._pool_info(job, kept)
-        if all(group.packages is None for group in request.groups):
+        if all(spec.packages is None for spec in specs):
             return info
         # a busy client sends no `RenewClient`
-        return replace(info, preparing=tuple(preparations(leader.sessions.values(), uid)))
+        return replace(info, preparing=tuple(preparations(leader.sessions.values(), job.uid)))
 
     async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:
         leader = self._context.leader

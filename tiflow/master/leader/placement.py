@@ -255,11 +255,11 @@ class Placer:
         """Return the backlog for a few short calls. If they only got the free slots, the rest would need another
         commit, and their results would reach the client in several parts."""
         state = self._machine.state
-        if len(groups) != 1 or groups[0].count > FIRST_CALLS_MAX or self._is_large:
+        if len(groups) != 1 or groups[0].fresh > FIRST_CALLS_MAX or self._is_large:
             return 0
         if state.has_waiting():  # a plan may have to keep slots free for tasks with limits
             return 0
-        if groups[0].count > free_slots(state, job.spec.project) or self.refusals.avoided(monotonic()):
+        if groups[0].fresh > free_slots(state, job.spec.project) or self.refusals.avoided(monotonic()):
             return 0
         return self.times.measured_backlog(state, job.uid, group_spec(job, groups[0]))
 
@@ -268,7 +268,7 @@ class Placer:
             return {}  # the next plan places them
         if not self._is_large:
             return self.targets()
-        tasks = sum(group.count for group in groups)
+        tasks = sum(group.fresh for group in groups)
         if tasks > SAMPLE_MAX or not run_anywhere(group_spec(job, group) for group in groups):
             return {}  # the next plan places them
         near = near_data(self.holders, ((job, group) for group in groups))

@@ -1,5 +1,6 @@
 """The gRPC server of a master: client requests and executor sessions on one port."""
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -11,7 +12,7 @@ from tiflow import __version__
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.daemon.tasks import Scope
 from tiflow.daemon.turns import Turns
-from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotLeader, Rejected, Throttled, TiflowError
 from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.context import Context
@@ -26,6 +27,7 @@ from tiflow.rpc.api import METHODS, SERVICE, path
 from tiflow.rpc.server import read_request
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
+NEXT_REQUEST_S = 1.0  #: time for which the stream of a frequent method stays open without a request
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
@@ -64,6 +66,19 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         kind = METHODS.get(name)
 
         async def answer(_: Any, context: Any) -> bytes:
+            return (await answer_one(context))[0]
+
+        async def answer_each(_: Any, context: Any) -> None:
+            request = None
+            while True:
+                reply, caller = await answer_one(context, request)
+                await context.write(reply)
+                request = await self._read_next(context, caller)
+                if request is None:
+                    return
+
+        async def answer_one(context: Any, request: bytes | None = None) -> tuple[bytes, Caller]:
+            """Each request of a stream is authenticated, because its token may have ended since the last one."""
             code = "CANCELLED"
             try:
                 caller = await self._gate.caller(name if kind else "other", context)
@@ -72,8 +87,10 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                         f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
                         "same release"
                     )
-                reply, code = await self._api.answer(kind, await self._read(context, caller), caller), "OK"
-                return reply
+                if request is None:
+                    request = await self._read(context, caller)
+                reply, code = await self._api.answer(kind, request, caller), "OK"
+                return reply, caller
             except TiflowError as error:
                 code = error.code
                 await status.abort(context, error)
@@ -99,7 +116,19 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         # as streams, because gRPC would buffer the request of a unary method before its caller is known
         if kind is not None and kind.streams:
             return grpc.stream_stream_rpc_method_handler(answers)
+        if kind is not None and kind.is_frequent:
+            return grpc.stream_stream_rpc_method_handler(answer_each)
         return grpc.stream_unary_rpc_method_handler(answer)
+
+    async def _read_next(self, context: Any, caller: Caller) -> bytes | None:
+        """Return the next request of a stream, or None to end the stream. A client then opens another one."""
+        if caller.forwarded:
+            return None
+        try:
+            async with asyncio.timeout(NEXT_REQUEST_S):
+                return bytes(await self._api.limits.of(caller.principal).open_streams.read(context))
+        except (TimeoutError, Throttled, InvalidArgument):  # the last one: the caller has ended the stream
+            return None
 
     async def _read(self, context: Any, caller: Caller) -> bytes:
         data: bytes

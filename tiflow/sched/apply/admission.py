@@ -18,6 +18,7 @@ from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
     AnyCommand,
+    AppendCalls,
     AskOnce,
     CancelJob,
     CancelTasks,
@@ -60,12 +61,13 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
-from tiflow.spec.data.items import are_distinct
+from tiflow.spec.data.items import are_distinct, check_items
 from tiflow.spec.deployed import apps
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
+    APPENDED_BYTES_MAX,
     ERROR_CHARS_MAX,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
@@ -214,6 +216,13 @@ def _add_group(state: Tables, command: AddGroup) -> AddGroup:
     if command.group.secrets and (job := state.job_of(command.uid)) is not None:
         secrets_of(state, job.spec.project, command.group.secrets.values())
     return replace(command, spec_bytes=_check_added(command.group))
+
+
+def _append_calls(_state: Tables, command: AppendCalls) -> AppendCalls:
+    if len(command.items) > APPENDED_BYTES_MAX:
+        raise InvalidField("items", f"must have at most {APPENDED_BYTES_MAX} bytes; add a group", len(command.items))
+    check_items([command.items], "items")
+    return command
 
 
 def _check_added(group: GroupSpec) -> int:
@@ -396,6 +405,7 @@ def _check_fields(_state: Tables, command: _Command) -> _Command:
 
 _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     AddGroup: _add_group,
+    AppendCalls: _append_calls,
     AskOnce: _ask_once,
     DeployApp: _deploy_app,
     DrainExecutor: _check_fields,

@@ -52,7 +52,7 @@ from tiflow.sched.apply.jobs import (
 )
 from tiflow.sched.apply.limits import set_limit, sweep_limits
 from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
-from tiflow.sched.apply.pools import add_group, cancel_tasks, close_groups
+from tiflow.sched.apply.pools import add_group, append_calls, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
 from tiflow.sched.apply.rerun_job import retry_tasks
 from tiflow.sched.apply.schedules import (
@@ -72,6 +72,7 @@ from tiflow.sched.state.commands import (
     AddToken,
     AdmitExecutor,
     AnyCommand,
+    AppendCalls,
     AskOnce,
     BlockTasks,
     CancelJob,
@@ -319,6 +320,7 @@ HANDLERS: dict[type, Handler] = {
     SetBounds: _set_bounds,
     MarkState: _mark_state,
     AddGroup: add_group,
+    AppendCalls: append_calls,
     CloseGroups: close_groups,
     CancelTasks: cancel_tasks,
     PruneJobs: prune_jobs,

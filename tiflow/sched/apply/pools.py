@@ -10,23 +10,56 @@ from tiflow.sched.apply.limits import check_limits
 from tiflow.sched.apply.projects import check_rows_fit
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs
-from tiflow.sched.state.commands import AddGroup, CancelTasks, CloseGroups
+from tiflow.sched.state.commands import AddGroup, AppendCalls, CancelTasks, CloseGroups
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
 from tiflow.sched.state.quota import GROUP_BYTES, Level, check_quota
 from tiflow.sched.state.tables import GroupKey, Tables
-from tiflow.spec.model import GroupSpec
+from tiflow.spec.data.items import items_in, join_blocks
+from tiflow.spec.model import APPENDED_BYTES_MAX, APPENDED_CALLS_MAX, GroupSpec
 from tiflow.spec.steps import Need
 
 
 def add_group(draft: Draft, command: AddGroup) -> Job:
     """Add a group to an open job, and return the job. Groups in `drop` that have not ended are kept."""
-    state = draft.state
-    job = state.job_of(command.uid)
-    if job is None:
-        raise NotFound(f"job with uid {command.uid} not found")
-    _check_client_decides(job)
+    job = _open_job(draft.state, command.uid, command.number)
     if command.number <= job.added:
+        return job
+    job = drop_groups(draft, job, command.drop)
+    if (job.uid, command.group.name) in draft.state.groups:
+        raise FailedPrecondition(f"group {command.group.name} of job {job.id} already exists; use another name")
+    return insert_group(draft, job, command.group, command.spec_bytes)
+
+
+def append_calls(draft: Draft, command: AppendCalls) -> Job:
+    """Add tasks to a group of an open job, and return the job."""
+    job = _open_job(draft.state, command.uid, command.number)
+    if command.number <= job.added:
+        return job
+    group = draft.group((job.uid, command.group))
+    if group is None or group.spec is None or not group.spec.can_grow or command.group in command.drop:
+        raise FailedPrecondition(f"group {command.group} of job {job.id} takes no further calls; add a group")
+    block = join_blocks(group.spec.items[0], command.items)
+    count = items_in(block)
+    if count > APPENDED_CALLS_MAX or len(block) > APPENDED_BYTES_MAX:
+        raise FailedPrecondition(f"group {command.group} of job {job.id} is full; add a group")
+    more_bytes = len(block) - len(group.spec.items[0])
+    job = drop_groups(draft, job, command.drop)
+    job = _grow(draft, job, groups=0, tasks=count - group.count, spec_bytes=more_bytes)
+    spec = replace(group.spec, count=count, items=(block,))
+    draft.groups[job.uid, group.name] = replace(
+        group, count=count, spec=spec, spec_bytes=group.spec_bytes + more_bytes
+    )
+    return job
+
+
+def _open_job(state: Tables, uid: int, number: int) -> Job:
+    """Return a job that can take the addition with this number, or that has taken it already."""
+    job = state.job_of(uid)
+    if job is None:
+        raise NotFound(f"job with uid {uid} not found")
+    _check_client_decides(job)
+    if number <= job.added:
         return job
     if not job.takes_groups:
         status = job_state(job, state.groups_of(job))
@@ -34,14 +67,9 @@ def add_group(draft: Draft, command: AddGroup) -> Job:
         if job.failure:
             message += f" ({job.failure})"
         raise FailedPrecondition(message)
-    if command.number != job.added + 1:
-        raise FailedPrecondition(
-            f"number = {command.number}: must be {job.added + 1}, the next group of job {job.id}"
-        )
-    job = drop_groups(draft, job, command.drop)
-    if (job.uid, command.group.name) in state.groups:
-        raise FailedPrecondition(f"group {command.group.name} of job {job.id} already exists; use another name")
-    return insert_group(draft, job, command.group, command.spec_bytes)
+    if number != job.added + 1:
+        raise FailedPrecondition(f"number = {number}: must be {job.added + 1}, the next group of job {job.id}")
+    return job
 
 
 def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int, level: Level = Level.ADDED) -> Job:
@@ -50,27 +78,33 @@ def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int, level
     Raises:
         ResourceExhausted: A limit of the job or a quota of the project, would be exceeded.
     """
+    position = len(job.spec.groups) + job.added
+    job = _grow(draft, job, groups=1, tasks=spec.count, spec_bytes=spec_bytes, level=level)
+    check_limits(draft.state, job.id, job.spec.project, [spec])
+    draft.groups[job.uid, spec.name] = Group(
+        job.uid, spec.name, position, spec.count, spec=spec, spec_bytes=spec_bytes
+    )
+    return job
+
+
+def _grow(draft: Draft, job: Job, *, groups: int, tasks: int, spec_bytes: int, level: Level = Level.ADDED) -> Job:
+    """Count an addition to an open job, and return the job. Raises ResourceExhausted if it does not fit."""
     state, bounds = draft.state, draft.state.bounds
     existing = [group for group in state.groups_of(job) if (job.uid, group.name) not in draft.dropped]
-    if len(existing) >= bounds.pool_groups_max:
+    if len(existing) + groups > bounds.pool_groups_max:
         raise ResourceExhausted(
             f"job {job.id} can have at most {bounds.pool_groups_max} groups; fetch results and drop ended groups"
         )
-    if sum(group.count for group in existing) + spec.count > bounds.pool_tasks_max:
+    if sum(group.count for group in existing) + tasks > bounds.pool_tasks_max:
         raise ResourceExhausted(f"job {job.id} can have at most {bounds.pool_tasks_max} tasks at the same time")
     if job.added_bytes + spec_bytes > bounds.pool_bytes_max:
         raise ResourceExhausted(
             f"the groups of job {job.id} can have at most {bounds.pool_bytes_max} bytes at the same time"
         )
     dropped_bytes = state.jobs[job.id].added_bytes - job.added_bytes
-    more_bytes = spec_bytes - dropped_bytes + GROUP_BYTES * (1 - len(draft.dropped))
-    tasks = 0 if level is Level.DONE else spec.count
-    check_quota(state, job.spec.project, Need(more_bytes, tasks=tasks), level)
-    check_limits(state, job.id, job.spec.project, [spec])
-    position = len(job.spec.groups) + job.added
-    draft.groups[job.uid, spec.name] = Group(
-        job.uid, spec.name, position, spec.count, spec=spec, spec_bytes=spec_bytes
-    )
+    more_bytes = spec_bytes - dropped_bytes + GROUP_BYTES * (groups - len(draft.dropped))
+    waiting = 0 if level is Level.DONE else tasks
+    check_quota(state, job.spec.project, Need(more_bytes, tasks=waiting), level)
     job = replace(job, added=job.added + 1, added_bytes=job.added_bytes + spec_bytes)
     draft.jobs[job.id] = job
     return job

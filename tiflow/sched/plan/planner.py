@@ -146,11 +146,13 @@ def first_places(
             continue
         if group_spec(job, group).calls_per_worker > 1:
             continue  # a plan chooses their processes
-        runs = _Runs(iter([(0, group.count, 1)]))
+        runs = _Runs(iter([(group.cursor, group.count, 1)]))
         count, found = runs.available(group.count), list[Preference]()
         if attachments := group_spec(job, group).attachments:
             starting = min(count, sum(room.slots for room in free))  # tasks that must wait get no preference
-            found = preferences(holders, job.spec.project, attachments, [range(starting)])
+            found = preferences(
+                holders, job.spec.project, attachments, [range(group.cursor, group.cursor + starting)]
+            )
         if found or demand.policy.spread_over:  # these rules would prefer a backlog to a free slot elsewhere
             demand.constraint = replace(demand.constraint, depth=0)
         shares = allocate_near(candidates, demand, count, found) if found else candidates.allocate(demand, count)

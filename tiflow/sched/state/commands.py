@@ -443,6 +443,17 @@ class AddGroup(Record, frozen=True, tag=18):
     spec_bytes: int = 0
 
 
+class AppendCalls(Record, frozen=True, tag=119):
+    """Add tasks to a group of submitted calls, whose code and options are then neither logged nor checked again.
+    `number` comes from the same sequence as in `AddGroup`, and `drop` has the same meaning."""
+
+    uid: int
+    number: int
+    group: str
+    items: bytes  #: one block
+    drop: tuple[str, ...] = ()
+
+
 class CloseGroups(Record, frozen=True, tag=19):
     """Accept no more groups, so that an open job ends with its last task. Idempotent. If `failure` is set (the client
     is gone, or the leader cannot handle the job), the job fails. Ignored for a job that has ended or is closed."""
@@ -749,6 +760,7 @@ AnyCommand: TypeAlias = (
     | SetBounds
     | MarkState
     | AddGroup
+    | AppendCalls
     | CloseGroups
     | CancelTasks
     | PruneJobs

@@ -58,6 +58,16 @@ def items_slice(blocks: Sequence[bytes], start: int, stop: int) -> bytes:
     return _encode(raw[start - base : stop - base])
 
 
+def join_blocks(first: bytes, second: bytes) -> bytes:
+    """Return a block with the items of two short blocks. No item is parsed."""
+    count = items_in(first) + items_in(second)
+    return b"".join((b"\xdc", count.to_bytes(2), _without_header(first), _without_header(second)))
+
+
+def _without_header(block: bytes) -> memoryview:
+    return memoryview(block)[3 if block[0] == 0xDC else 1 :]
+
+
 def paginate(blocks: Sequence[bytes]) -> Iterator[tuple[int, int, list[bytes | memoryview]]]:
     """Yield the pages for items: the range [start, stop) of their items, and the parts of their bytes."""
     page_bytes = min(max(PAGE_BYTES, sum(map(len, blocks)) // PAGES), PAGE_BYTES_MAX // 2)
@@ -77,7 +87,7 @@ def _runs(blocks: Sequence[bytes], bytes_max: int) -> Iterator[tuple[int, memory
     """Yield the number and the bytes of consecutive items: whole blocks, or single items of large blocks."""
     for block in blocks:
         if len(block) <= bytes_max:
-            yield items_in(block), memoryview(block)[3 if block[0] == 0xDC else 1 :]
+            yield items_in(block), _without_header(block)
         else:
             yield from ((1, memoryview(item)) for item in _decode_raw(block))
 
