@@ -9,8 +9,9 @@ from typing import Any
 from unittest.mock import Mock
 
 from tests.unit.exec.conftest import context_in
-from tests.unit.exec.fake_leader import FakeLeader
+from tests.unit.exec.fake_leader import FakeLeader, python
 from tiflow.config.executor import ExecutorConfig
+from tiflow.exec.agent.core import Agent
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.session import Session
 from tiflow.exec.run.step_calls import StepCalls
@@ -88,3 +89,23 @@ async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_
 
         assert not pending, f"woken {turns} turns before it was canceled, the session continues"
         await leader.until(lambda: not leader.connected)
+
+
+async def test_the_reports_of_short_jobs_share_a_message(lead: Any, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("tiflow.exec.net.session.BUSY_FLUSH_S", 60)
+    leader, runner, agent, backlog = await lead(), idle_runner(), Agent(1), []
+    runner.assign = backlog.extend
+    monkeypatch.setattr(agent, "assignments", lambda: backlog)
+    connected = asyncio.create_task(session_with(leader, runner, tmp_path, agent=agent).run())
+    leader.assign(*(python(placement, "m:f", tentative=True) for placement in (1, 2)))
+    await leader.until(lambda: backlog)
+
+    agent.outbox.ended(backlog.pop().placement, 0, 1, "succeeded")
+    beats = len(leader.beats)
+    await leader.until(lambda: len(leader.beats) >= beats + 2)
+    agent.outbox.ended(backlog.pop().placement, 0, 1, "succeeded")
+    await leader.until(lambda: len(leader.events) == 2)
+    connected.cancel()
+    await asyncio.wait([connected])
+
+    assert len(leader.event_seqs) == 1
