@@ -382,7 +382,12 @@ def test_submitted_calls_finish_after_a_shutdown_that_does_not_wait(pool, hold, 
 def test_a_shutdown_can_cancel_waiting_calls(pool, hold, gate, tmp_path: Path, wait: bool):
     running = fill(hold, tmp_path)
     waiting = [pool.submit(square, i) for i in range(50)]
-    opener = threading.Timer(0.2, gate)
+
+    def open_when_canceled() -> None:
+        tiflow.wait(waiting, LONG_S)
+        gate()
+
+    opener = threading.Thread(target=open_when_canceled)
     opener.start()
 
     pool.shutdown(wait=wait, cancel_futures=True)
@@ -737,7 +742,7 @@ def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):
 def test_the_leader_confirms_a_repeated_cancellation(client: tiflow.Client):
     with client.executor(selectors=["nowhere"]) as pool:
         future: Any = pool.submit(abs, 1)
-        eventually(lambda: future.group and future.group.added.is_set())
+        eventually(lambda: future.group and future.added.is_set())
         client._masters.call(api.CancelTasks(future.job.uid, future.group.name, 0, 1))  # its reply is lost
         was_canceled = future.cancel()
         future.cancel(force=True)  # otherwise a failed test would hang
