@@ -105,7 +105,7 @@ PLANTS = {
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
         changes={"slow_threads": 0.002, "members": 3, "clients": 0.7, "pace_s": 0.02, "database": False},
-        seeds=(6,),
+        seeds=(93,),
     ),
     "expires-before-mirror": Plant(
         (Edit(Archive, "expire_once", "due and self.mirror is not None", "False"),),

@@ -125,8 +125,9 @@ class StorageWorld(World):
         end = max(self.clock.now, *(master.threads_slow_until for master in self.members.values())) + CALL_TIMEOUT_S
         self.run_until(lambda: self.clock.now > end, SETTLE_S, "end their requests")
         self.on_leader(self.clients.read_all, "answer reads")
-        self.on_leader(self.clients.write_once, "accept a write")
         masters = self.members.values()
+        self.run_until(lambda: not any(m.values._uncommitted for m in masters), SETTLE_S, "end their writes")
+        self.on_leader(self.clients.write_once, "accept a write")
         self.run_until(lambda: all(map(self._is_current, masters)), SETTLE_S, "apply the log")
         for master in masters:
             for name in self.model.files():  # only a read notices damage
