@@ -271,7 +271,9 @@ class JobReader:
             return False
         if self._updates is None:
             id, uid, reader = self._id, self._uid, self._reader
-            self._updates = self._masters.stream(lambda: api.WatchJob(id, uid, reader.next_row, waiter=own_task()))
+            self._updates = self._masters.stream(
+                lambda: api.WatchJob(id, uid, reader.next_row, waiter=own_task(), only_results=True)
+            )
             self._watches += 1
         update = next(self._updates, None)
         if self.is_abandoned:

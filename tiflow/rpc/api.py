@@ -313,6 +313,7 @@ class WatchJob(Request[JobUpdate], frozen=True):
     uid: Count = 0  #: uid of the submission; 0: the current job with this id
     from_row: Count = 0
     waiter: Task | None = None
+    only_results: bool = False  #: whether only new rows and the end of the job count as changes
 
 
 class WatchCalls(Request[JobUpdate], frozen=True):

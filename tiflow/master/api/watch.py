@@ -104,15 +104,16 @@ class Watch:
         context = self._context
         await context.leader.watchers.until(self._uid, self._is_urgent, UPDATE_INTERVAL_S)
         keepalive_in_s = self._sent_s + KEEPALIVE_S + TIMER_STEP_S - loop.time()
-        await context.leader.watchers.until(self._uid, self._has_changed, keepalive_in_s)
+        is_due = self._has_results if self._request.only_results else self._has_changed
+        await context.leader.watchers.until(self._uid, is_due, keepalive_in_s)
 
     def _is_urgent(self) -> bool:
         job = self._context.state.job_of(self._uid)
         return job is None or bool(job.ended_at_ms)
 
     def _has_results(self) -> bool:
-        job = self._context.state.job_of(self._uid)
-        return job is None or bool(job.result_rows > self._row or job.ended_at_ms)
+        """The steps of a workflow count in `result_rows`, but leave no rows if they succeed."""
+        return self._is_urgent() or bool(results(self._context.state, self._uid, self._row, 1))
 
     def _has_changed(self) -> bool:
         state = self._context.state
