@@ -104,10 +104,10 @@ class SignalFuture(StepFuture):
 class Waiter:
     """Waits for the steps of one replay, and remembers what the function has learned about them.
 
-    `flush` sends the calls that the function has submitted.
+    `flush` sends the calls that the function has submitted; see `Replay.flush`.
     """
 
-    def __init__(self, ledger: Ledger, store: Store, flush: Callable[[], None]) -> None:
+    def __init__(self, ledger: Ledger, store: Store, flush: Callable[..., None]) -> None:
         self._ledger, self._store, self._flush = ledger, store, flush
         self.seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
         self.given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
@@ -155,7 +155,7 @@ class Waiter:
     def wait_for_all(self, numbers: Sequence[int]) -> None:
         ledger = self._ledger
         ledger.check_caller()
-        self._flush()
+        self._flush(awaits=max(numbers, default=0))
         for number in sorted(numbers, reverse=True):  # the last one tends to end last, which saves replays
             while not ledger.has_ended(number):
                 ledger.send(awaits=number, linger_ms=self._linger_ms([number]))

@@ -188,13 +188,17 @@ class Replay:
         self._unsent_needs += len(spec.needs)
         self._unsent_steps += 1
 
-    def flush(self, **fields: Any) -> None:
-        """Send the calls that were submitted."""
-        batches, self._unsent = self._unsent.values(), {}
+    def flush(self, awaits: int = 0, *, has_failed: bool = False) -> None:
+        """Send the calls that were submitted. If the last request begins the step `awaits`, it also waits for it."""
+        batches, self._unsent = list(self._unsent.values()), {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         for unsent in batches:
             group = workflows.with_items(unsent.group, f"{unsent.name}-{unsent.begin[0].number}", unsent.items)
-            self.ledger.send(begin=tuple(unsent.begin), group=with_keys(group, unsent.keys), **fields)
+            wait = {}
+            if unsent is batches[-1] and any(spec.number == awaits for spec in unsent.begin):
+                wait = {"awaits": awaits, "linger_ms": self.ledger.linger_ms}
+            group = with_keys(group, unsent.keys)
+            self.ledger.send(begin=tuple(unsent.begin), group=group, has_failed=has_failed, **wait)
 
     # ---- other steps
 

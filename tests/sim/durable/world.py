@@ -35,11 +35,11 @@ from tiflow.sched.apply.machine import Machine, Reply
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.deadlocks import deadlock_victim
 from tiflow.sched.plan.duties import due, due_sweep, due_timers, due_wakes, next_due_ms, recalled
-from tiflow.sched.plan.planner import plan
+from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.query.invariants import check
 from tiflow.sched.state import commands as c
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Job, Placement, group_spec
+from tiflow.sched.state.model import Group, Job, Placement, group_spec
 from tiflow.sched.state.room import room_max
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import keys
@@ -171,6 +171,9 @@ class World:
         self.proposed.append((admit(self.state, command), future := self.loop.create_future()))
         return await future
 
+    async def admit(self, command: c.AnyCommand) -> c.AnyCommand:
+        return admit(self.state, command)
+
     def commit(self) -> None:
         command, future = self.proposed.popleft()
         reply = self.apply(command)
@@ -192,7 +195,7 @@ class World:
         term = SimpleNamespace(
             machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
         )
-        self.requests = StepRequests(term, self._watchers, self.archive, Waits("", self.loop.time))  # type: ignore[arg-type]
+        self.requests = StepRequests(term, self._watchers, self.archive, Waits("", self.loop.time), self)  # type: ignore[arg-type]
         self._checked = (0, 0)
         self._scans = ScanBudget()
         self._first_id = keys.first_fence(self.now_ms)  # as in `Placer`
@@ -215,9 +218,17 @@ class World:
             self._tasks.remove(task)
             task.result()
 
+    def _targets(self) -> dict[str, int]:
+        return {uid: room_max(self.state, one) for uid, one in self.state.executors.items() if one.alive}
+
+    def place_new(self, job: Job, groups: list[Group]) -> None:
+        """As in `Placer`, the places follow the command that is proposed next."""
+        if places := first_places(self.state, job, groups, self._targets()):
+            self.loop.call_soon(self.proposed.append, (c.PlaceTasks(places, first_id=self._first_id), None))
+
     def _look_for_work(self) -> None:
         state, self._checked = self.state, (self.state.revision, self.now_ms)
-        targets = {uid: room_max(state, one) for uid, one in state.executors.items() if one.alive}
+        targets = self._targets()
         places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog, scans=self._scans)
         placing = places and c.PlaceTasks(tuple(places), first_id=self._first_id)
         work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), placing, due_wakes(state)]

@@ -97,7 +97,7 @@ class Leader:
         # from the executors to the state
         self.registration = Registration(term, self.leases, self.dispatcher, masters)
         reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
-        steps = StepRequests(term, self.watchers, archive, self.waits)
+        steps = StepRequests(term, self.watchers, archive, self.waits, self.placer)
         self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, self.progress, archive)
 
     def wake(self) -> None:

@@ -24,6 +24,7 @@ from tiflow.errors import (
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.dispatch import predates_restore
+from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.retry_defaults import with_retry_policy
@@ -33,7 +34,7 @@ from tiflow.sched.apply.calls import named_child
 from tiflow.sched.apply.steps import has_ended
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Placement
+from tiflow.sched.state.model import Group, Placement
 from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
 from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec import names
@@ -53,7 +54,8 @@ _encode = msgpack.Encoder().encode
 class StepRequests:
     """Serves the requests of workflows during one term."""
 
-    def __init__(self, term: Term, watchers: Watchers, archive: Archive, waits: Waits) -> None:
+    def __init__(self, term: Term, watchers: Watchers, archive: Archive, waits: Waits, placer: Placer) -> None:
+        self._placer = placer
         self._archive = archive
         self._term = term
         self._machine = term.machine
@@ -135,11 +137,7 @@ class StepRequests:
             if placement.id not in self._machine.state.placements:
                 return _EXIT
         if request.begin or request.outcome:
-            await self._proposer.propose_internal(self._command(placement, call.index, request))
-            self._waits.end_stall(placement.id, call.index)
-            state = self._machine.state
-            if state.has_waiting() or state.closing or (request.begin and request.begin[0].wait_ms):
-                self._term.wake()
+            await self._record(placement, call.index, request)
         if placement.group != MASTER_GROUP:
             return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
         if predates_restore(self._machine.state, placement):
@@ -161,6 +159,20 @@ class StepRequests:
         if crash is None or crash.step in state.steps.of(uid).steps:
             return reply
         return replace(reply, crash=crash)
+
+    async def _record(self, placement: Placement, index: int, request: StepRequest) -> None:
+        """Commit the steps of a request. New tasks that can start at once are placed in the same log entry."""
+        command = await self._proposer.admit(self._command(placement, index, request))
+        spec = command.group
+        if spec is not None and not command.has_failed and not any(step.needs for step in command.begin):
+            group = Group(placement.uid, spec.name, 0, spec.count, spec=spec)
+            self._placer.place_new(self._machine.state.job_of(placement.uid), [group])
+        await self._proposer.propose_internal(command)
+        self._waits.end_stall(placement.id, index)
+        state = self._machine.state
+        has_timer = request.begin and request.begin[0].wait_ms
+        if state.queued_groups(placement.uid) or request.child or has_timer or state.closing:
+            self._term.wake()
 
     async def _unarchive_child(self, placement: Placement, step: StepSpec, child: JobSpec) -> None:
         """Return the job that has the key of this step to the state, so that its parent can adopt it."""
