@@ -204,8 +204,9 @@ class World:
 
     def end_term(self) -> None:
         self.proposed.clear()
-        for task in self._tasks:
-            task.get_coro().close()
+        if self._tasks:
+            for task in asyncio.all_tasks(self.loop):  # including those that requests have started
+                task.get_coro().close()
         self._tasks = []
 
     def _spawn(self, session: object, work: Any) -> asyncio.Task[None]:

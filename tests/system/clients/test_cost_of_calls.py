@@ -18,8 +18,28 @@ from tiflow.rpc import channel
 
 CALLS = 40
 CODE = "@tiflow.task\ndef same(x): return x\n"
+WORKFLOWS = """
+@tiflow.workflow
+def three_steps(x): return same(same(same(x)))
+
+@tiflow.workflow
+def submitted_step(x): return same.submit(x).result()
+
+step_without_slot = submitted_step
+
+@tiflow.workflow
+def slow_steps(x):
+    for _ in range(5):
+        tiflow.sleep(0.04)
+        same.submit(x).result()
+    return x
+"""
+#: on a slow machine, even the cheapest workflow would run long enough to be reported as started
+NO_START_REPORTS = "from tiflow.exec.agent import core; core.STARTED_AFTER_S = 60"
 COUNTING = """
+from tiflow.master.api.watch import Watch
 from tiflow.master.leader.executors.task_reports import TaskReports
+from tiflow.master.leader.steps import StepRequests
 from tiflow.master.sessions.session import Session
 from tiflow.sched.apply import machine
 
@@ -36,10 +56,17 @@ count(machine, "decode_entry", b"entries")
 count(machine, "_apply_command", b"commands")
 count(Session, "queue", b"to_executor")
 count(TaskReports, "commit", b"from_executor")
+count(StepRequests, "_answer", b"step_requests")
+count(Watch, "_update", b"updates")
 """
 OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
 OF_SUBMIT |= {"to_executor": 2, "from_executor": 1}
 BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "to_executor": 3}}
+OF_WORKFLOW = {"requests": 2, "pickles": 0, "threads": 0, "updates": 2}
+BUDGETS["three_steps"] = OF_WORKFLOW | {"entries": 5, "commands": 6, "step_requests": 3}
+BUDGETS["submitted_step"] = OF_WORKFLOW | {"entries": 4, "commands": 6, "step_requests": 1}
+BUDGETS["step_without_slot"] = OF_WORKFLOW | {"entries": 6, "commands": 9, "step_requests": 2}
+BUDGETS["slow_steps"] = OF_WORKFLOW
 
 
 @pytest.mark.parametrize("way", BUDGETS)
@@ -60,10 +87,12 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
     count(threading.Thread, "start", "threads")
     script = ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", script)
-    exec(f"import tiflow\n{CODE}", vars(script))
+    exec(f"import tiflow\n{CODE}{WORKFLOWS}", vars(script))
     costs = []
+    slots = 2 if way == "submitted_step" else 1
+    calls = 3 if way == "slow_steps" else CALLS
     with (
-        Cluster(1, 1, patches={"m1": COUNTING}) as cluster,
+        Cluster(1, 1, slots, patches={"m1": COUNTING, "e1": NO_START_REPORTS}) as cluster,
         tiflow.connect(cluster.master_addrs) as client,
         open(cluster.directory / "counts") as of_leader,
     ):
@@ -71,11 +100,13 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
         if way == "start":
             client.apps.deploy(write_app(tmp_path, CODE))
             call = client.function("shop/same").start
-        for number in range(CALLS):
+        elif way in vars(script):
+            call = getattr(script, way).start
+        for number in range(calls):
             assert call(number).result() == number
             costs.append(counts + Counter(of_leader.read().split()))
             counts.clear()
 
     cheapest = {word: min(cost[word] for cost in costs) for word in BUDGETS[way]}
-    assert cheapest["entries"], "nothing was counted"
+    assert all(cost["entries"] for cost in costs), "nothing was counted"
     assert all(cheapest[word] <= most for word, most in BUDGETS[way].items()), cheapest

@@ -136,8 +136,8 @@ class StepRequests:
             await self._unarchive_child(placement, request.begin[0], request.child)
             if placement.id not in self._machine.state.placements:
                 return _EXIT
-        if request.begin or request.outcome:
-            await self._record(placement, call.index, request)
+        if (request.begin or request.outcome) and not await self._record(placement, call.index, request):
+            return _EXIT
         if placement.group != MASTER_GROUP:
             return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
         if predates_restore(self._machine.state, placement):
@@ -160,19 +160,29 @@ class StepRequests:
             return reply
         return replace(reply, crash=crash)
 
-    async def _record(self, placement: Placement, index: int, request: StepRequest) -> None:
-        """Commit the steps of a request. New tasks that can start at once are placed in the same log entry."""
+    async def _record(self, placement: Placement, index: int, request: StepRequest) -> bool:
+        """Commit the steps of a request, and return whether the process goes on. The same log entry places the new
+        tasks, or suspends the job if it waits for one of them and no slot is free; see `_linger`."""
         command = await self._proposer.admit(self._command(placement, index, request))
-        spec = command.group
-        if spec is not None and not command.has_failed and not any(step.needs for step in command.begin):
-            group = Group(placement.uid, spec.name, 0, spec.count, spec=spec)
-            self._placer.place_new(self._machine.state.job_of(placement.uid), [group])
-        await self._proposer.propose_internal(command)
+        propose, is_suspended = self._proposer.propose_internal, False
+        if request.awaits and request.linger_ms <= LINGER_MS_MIN and not _has_free_slot(self._machine.state):
+            suspend = SuspendJob(placement.id, request.awaits, request.after)
+            _, is_suspended = await asyncio.gather(propose(command), propose(suspend))
+        else:
+            self._place_tasks(placement.uid, command)
+            await propose(command)
         self._waits.end_stall(placement.id, index)
         state = self._machine.state
         has_timer = request.begin and request.begin[0].wait_ms
         if state.queued_groups(placement.uid) or request.child or has_timer or state.closing:
             self._term.wake()
+        return not is_suspended
+
+    def _place_tasks(self, uid: int, command: RecordSteps) -> None:
+        """Place the tasks of new steps, unless they may have to wait for a backoff or for other steps."""
+        spec = command.group
+        if spec is not None and not command.has_failed and not any(step.needs for step in command.begin):
+            self._placer.place_new(self._machine.state.job_of(uid), [Group(uid, spec.name, 0, spec.count, spec=spec)])
 
     async def _unarchive_child(self, placement: Placement, step: StepSpec, child: JobSpec) -> None:
         """Return the job that has the key of this step to the state, so that its parent can adopt it."""
@@ -235,13 +245,13 @@ class StepRequests:
 
 def _is_slot_needed(state: State) -> bool:
     """Return whether all slots are taken, and further tasks wait in a queue or on an executor."""
-    has_waiting = bool(state.queues)
-    for uid, executor in state.executors.items():
-        free = executor.slots - state.active(uid)
-        if free > 0:
-            return False
-        has_waiting = has_waiting or free < 0
-    return has_waiting
+    if _has_free_slot(state):
+        return False
+    return bool(state.queues) or any(state.active(uid) > one.slots for uid, one in state.executors.items())
+
+
+def _has_free_slot(state: State) -> bool:
+    return any(state.active(uid) < executor.slots for uid, executor in state.executors.items())
 
 
 def _decode(data: bytes) -> StepRequest:
