@@ -39,7 +39,7 @@ PLANTS = {
         seeds=(0, 1),
     ),
     "recorded-task-runs-again": Plant(
-        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(35,)
+        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(37,)
     ),
     "attempt-repeated": Plant(
         (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
@@ -59,7 +59,7 @@ PLANTS = {
             ),
         ),
         changes={"pass_time": 0.1},
-        seeds=(3,),
+        seeds=(9,),
     ),
     "any-does-not-wake": Plant(
         (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
@@ -81,13 +81,15 @@ PLANTS = {
     "retry-repeats-handled-failures": Plant(
         (Edit(Replay, "_kept_failures", "met_at.get(number, count) < count", "False"),),
         changes=_RETRIES,
-        seeds=(15,),
+        seeds=(20,),
     ),
     "retry-repeats-causes": Plant(
-        (Edit(Replay, "_kept_failures", "if number in kept", "if False"),), changes=_RETRIES, seeds=(225,)
+        (Edit(Replay, "_kept_failures", "if number in kept", "if False"),),
+        changes=_RETRIES | {"failures": 0.5},
+        seeds=(100,),
     ),
     "cancel-after-retry": Plant(
-        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(39,)
+        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(58,)
     ),
     "signals-not-unarchived": Plant(
         (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),
