@@ -9,6 +9,7 @@ from collections import Counter
 from types import ModuleType
 
 import pytest
+from h2.connection import H2Connection
 
 import tiflow
 from tests.support.apps import write_app
@@ -41,7 +42,7 @@ from tiflow.master.api.watch import Watch
 from tiflow.master.leader.executors.task_reports import TaskReports
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.sessions.session import Session
-from tiflow.sched.apply import machine
+from tiflow.sched.apply import machine, pools
 
 record = open("counts", "ab", buffering=0)
 
@@ -54,14 +55,15 @@ def count(owner, name, word):
 
 count(machine, "decode_entry", b"entries")
 count(machine, "_apply_command", b"commands")
+count(pools, "insert_group", b"groups")
 count(Session, "queue", b"to_executor")
 count(TaskReports, "commit", b"from_executor")
 count(StepRequests, "_answer", b"step_requests")
 count(Watch, "_update", b"updates")
 """
 OF_SUBMIT = {"requests": 1, "pickles": 0, "threads": 0, "entries": 2, "commands": 3}
-OF_SUBMIT |= {"to_executor": 2, "from_executor": 1}
-BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "to_executor": 3}}
+OF_SUBMIT |= {"to_executor": 2, "from_executor": 1, "streams": 0, "groups": 0}
+BUDGETS = {"submit": OF_SUBMIT, "start": OF_SUBMIT | {"requests": 2, "streams": 1, "to_executor": 3}}
 OF_WORKFLOW = {"requests": 2, "pickles": 0, "threads": 0, "updates": 2}
 BUDGETS["three_steps"] = OF_WORKFLOW | {"entries": 5, "commands": 6, "step_requests": 3}
 BUDGETS["submitted_step"] = OF_WORKFLOW | {"entries": 4, "commands": 6, "step_requests": 1}
@@ -83,6 +85,7 @@ def test_a_call_stays_within_its_budget(way, monkeypatch, tmp_path):
         monkeypatch.setattr(owner, name, counted)
 
     count(channel.Call, "_send", "requests")
+    count(H2Connection, "send_headers", "streams")
     count(pickler.Pickler, "__init__", "pickles")
     count(threading.Thread, "start", "threads")
     script = ModuleType("__main__")
