@@ -12,7 +12,7 @@ from tiflow import __version__
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.daemon.tasks import Scope
 from tiflow.daemon.turns import Turns
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotLeader, Rejected, Throttled, TiflowError
+from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.context import Context
@@ -54,6 +54,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._counts = counts
         self._api = api
         self._gate = gate
+        self._reads = Scope("open streams")
         self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
 
     def service(self, call: Any) -> Any:
@@ -124,11 +125,14 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         """Return the next request of a stream, or None to end the stream. A client then opens another one."""
         if caller.forwarded:
             return None
-        try:
-            async with asyncio.timeout(NEXT_REQUEST_S):
-                return bytes(await self._api.limits.of(caller.principal).open_streams.read(context))
-        except (TimeoutError, Throttled, InvalidArgument):  # the last one: the caller has ended the stream
+        # The read ends with its stream. It is never canceled, because grpcio would not free its memory.
+        reading = self._reads.spawn_contained(
+            self._api.limits.of(caller.principal).open_streams.read(context), expected=(TiflowError, *STREAM_ERRORS)
+        )
+        await asyncio.wait([reading], timeout=NEXT_REQUEST_S)
+        if not reading.done() or reading.exception():
             return None
+        return bytes(reading.result())
 
     async def _read(self, context: Any, caller: Caller) -> bytes:
         data: bytes
