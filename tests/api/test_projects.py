@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -88,6 +89,23 @@ def test_calls_that_wait_for_a_quota_delay_no_cancellation(cluster: Cluster, tmp
         eventually(lambda: client.job(pool.id).info().ended, within_s=LONG_S)
     finally:
         pool.abort()
+
+
+@pytest.mark.tier(2)
+@pytest.mark.usefixtures("admin")
+def test_canceling_calls_makes_room_for_a_later_call_of_their_group(cluster: Cluster):
+    client = cluster.client()
+    client.projects.set("team", tasks=1)
+    with client.executor(project="team", client_ttl_s=600, selectors=["nowhere"]) as pool:
+        accepted: Any = pool.submit(abs, 1)
+        eventually(lambda: accepted.group)
+        refused: Any = pool.submit(abs, 2)
+        eventually(lambda: refused.group)
+
+        pool.shutdown(cancel_futures=True)
+
+    assert refused.group is accepted.group
+    assert [accepted.cancelled(), refused.cancelled()] == [True, True]
 
 
 @pytest.mark.tier(2)

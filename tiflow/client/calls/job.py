@@ -217,14 +217,19 @@ class CallsJob:
     def cancel_waiting(self, futures: Sequence[CallFuture]) -> None:
         """Ask the leader to cancel the sent calls that have not started."""
         sent = {(future.group.name, future.index): future for future in futures}
+        by_request: dict[Event, list[tuple[str, int]]] = {}
+        for key, future in sent.items():
+            by_request.setdefault(future.added, []).append(key)
         try:
-            for name, start, stop in _ranges(sent):
-                if not sent[name, stop - 1].added.wait(CANCEL_S_MAX):
+            # calls that the masters have come first, because the others may wait for their room in a quota
+            for added in sorted(by_request, key=Event.is_set, reverse=True):
+                if not added.wait(CANCEL_S_MAX):
                     raise Unavailable("the masters do not answer")
-                request = api.CancelTasks(self.uid, name, start, stop)
-                for first, end in self._masters.call(request, timeout_s=CANCEL_S_MAX):
-                    for index in range(first, end):
-                        self._queue.finish(sent[name, index], None)
+                for name, start, stop in _ranges(by_request[added]):
+                    request = api.CancelTasks(self.uid, name, start, stop)
+                    for first, end in self._masters.call(request, timeout_s=CANCEL_S_MAX):
+                        for index in range(first, end):
+                            self._queue.finish(sent[name, index], None)
         except TiflowError as error:  # no outcome would follow if the leader has canceled them
             for future in futures:
                 self._queue.finish(future, Canceled(f"the call is stopped, but may have started: {error}"))
