@@ -13,6 +13,7 @@ from starlette.routing import Route
 from tests.support.metrics import samples
 from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import POLICY, Cluster
+from tests.unit.sched.test_pools import add, open_job
 from tiflow.daemon.metrics import MetricsPage
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
@@ -25,6 +26,7 @@ from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import (
+    AppendCalls,
     CancelJob,
     DeleteJob,
     FireSchedule,
@@ -52,6 +54,21 @@ class Counted(Cluster):
         self.work.write(page, self.state)
         self.work.projects.write_gauges(page, self.state)
         return samples(generate_latest(page).decode())
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_an_appended_call_waits_from_its_own_submission(has_ended: bool):
+    cluster = Counted()
+    executor, job = cluster.register(slots=2), add(cluster, open_job(cluster), 1)
+    first = cluster.place(job, executor, 0, 1)
+    if has_ended:
+        cluster.event(first, "succeeded")
+    cluster.now_ms += 50_000
+    cluster.apply(AppendCalls(job.uid, 2, "g", b"\x91\x00"))
+    cluster.now_ms += 2_000
+    cluster.place(job, executor, 1, 2)
+
+    assert cluster.scrape()['task_wait_seconds_sum{project="default"}'] == pytest.approx(2, abs=0.1)
 
 
 def test_each_event_counts_once():

@@ -131,7 +131,7 @@ class WorkMetrics:
     def _count_group(self, draft: Draft, key: GroupKey, new: Group) -> None:
         state = draft.state
         old = state.groups.get(key)
-        if old is None:
+        if old is None or (new.count > old.count and not old.waiting):  # a new group, or appended calls
             if new.spec is not None and new.waiting:
                 self._ready_at_ms[key] = state.now_ms
             return
