@@ -18,14 +18,16 @@ from tiflow.sched.state.commands import (
     CancelJob,
     CancelTasks,
     CloseGroups,
+    DeleteSecret,
     ExpireExecutor,
     PauseJob,
     Place,
     PlaceTasks,
+    PutSecret,
     RerunLost,
     SubmitJob,
 )
-from tiflow.sched.state.model import Job, JobState, TaskState
+from tiflow.sched.state.model import Job, JobState, Secret, TaskState
 from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import GroupSpec, JobSpec, Python
 
@@ -97,6 +99,16 @@ def test_calls_that_cannot_be_appended_change_nothing(cluster, group, items, dro
         cluster.apply(AppendCalls(job.uid, 2, group, items, drop))
 
     assert (cluster.state.jobs[job.id].added, cluster.state.groups[job.uid, "g"].count) == (1, 1)
+
+
+def test_no_calls_are_appended_to_a_group_whose_secret_was_deleted(cluster):
+    job, item, work = open_job(cluster), msgpack.encode([b""]), Python("", attached=True, functions=(b"f",))
+    cluster.apply(PutSecret(Secret("default/s", "key", b"sealed")))
+    cluster.apply(AddGroup(job.uid, 1, GroupSpec("g", work, 1, (item,), retry=POLICY, secrets={"S": "default/s"})))
+    cluster.apply(DeleteSecret("default/s"))
+
+    with pytest.raises(NotFound, match="default/s"):
+        cluster.apply(AppendCalls(job.uid, 2, "g", item))
 
 
 def test_a_pool_without_groups_ends_when_it_is_sealed(cluster):

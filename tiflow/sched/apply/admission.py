@@ -213,16 +213,23 @@ def _add_group(state: Tables, command: AddGroup) -> AddGroup:
         raise InvalidField("type", "only the job master of a long-running job can start workers")
     if getattr(command.group.work, "durable", False):
         raise InvalidField("durable", "only the function of a workflow can start steps")
-    if command.group.secrets and (job := state.job_of(command.uid)) is not None:
-        secrets_of(state, job.spec.project, command.group.secrets.values())
+    _check_group_secrets(state, command.uid, command.group)
     return replace(command, spec_bytes=_check_added(command.group))
 
 
-def _append_calls(_state: Tables, command: AppendCalls) -> AppendCalls:
+def _append_calls(state: Tables, command: AppendCalls) -> AppendCalls:
     if len(command.items) > APPENDED_BYTES_MAX:
         raise InvalidField("items", f"must have at most {APPENDED_BYTES_MAX} bytes; add a group", len(command.items))
     check_items([command.items], "items")
+    group = state.groups.get((command.uid, command.group))
+    if group is not None and group.spec is not None:
+        _check_group_secrets(state, command.uid, group.spec)
     return command
+
+
+def _check_group_secrets(state: Tables, uid: int, group: GroupSpec) -> None:
+    if group.secrets and (job := state.job_of(uid)) is not None:
+        secrets_of(state, job.spec.project, group.secrets.values())
 
 
 def _check_added(group: GroupSpec) -> int:
