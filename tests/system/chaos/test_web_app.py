@@ -135,8 +135,9 @@ def test_accepted_orders_get_their_invoices_within_the_limits(
             list(orders)
         list(customers.map(order, range((len(plan) + 1) * share, size.requests)))
 
-        for answer, quantity in accepted:
-            assert client.job(answer["invoice"]).result(timeout="5m") == quantity * PRICE_CENTS
+        invoices = [answer["invoice"] for answer, _ in accepted]
+        totals = customers.map(lambda id: client.job(id).result(timeout="5m"), invoices)
+        assert list(totals) == [quantity * PRICE_CENTS for _, quantity in accepted]
         answer, quantity = accepted[0]
         assert app.request(f"/orders/{answer['order']}")["total_cents"] == quantity * PRICE_CENTS
 

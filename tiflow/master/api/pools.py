@@ -20,7 +20,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.model import Group, Job, job_state
 from tiflow.security.principal import Caller
-from tiflow.spec.data.items import items_in
+from tiflow.spec.data.blocks import items_in
 from tiflow.spec.model import DEFAULT_RETRY, GroupSpec
 from tiflow.views.records import (
     JobUpdate,

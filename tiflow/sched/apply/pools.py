@@ -15,8 +15,8 @@ from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
 from tiflow.sched.state.quota import GROUP_BYTES, Level, check_quota
 from tiflow.sched.state.tables import GroupKey, Tables
-from tiflow.spec.data.items import items_in, join_blocks
-from tiflow.spec.model import APPENDED_BYTES_MAX, APPENDED_CALLS_MAX, GroupSpec
+from tiflow.spec.data.blocks import items_in, join_blocks
+from tiflow.spec.model import GroupSpec
 from tiflow.spec.steps import Need
 
 
@@ -41,7 +41,8 @@ def append_calls(draft: Draft, command: AppendCalls) -> Job:
         raise FailedPrecondition(f"group {command.group} of job {job.id} takes no further calls; add a group")
     block = join_blocks(group.spec.items[0], command.items)
     count = items_in(block)
-    if count > APPENDED_CALLS_MAX or len(block) > APPENDED_BYTES_MAX:
+    bounds = draft.state.bounds
+    if count > bounds.appended_calls_max or len(block) > bounds.appended_bytes_max:
         raise FailedPrecondition(f"group {command.group} of job {job.id} is full; add a group")
     more_bytes = len(block) - len(group.spec.items[0])
     job = drop_groups(draft, job, command.drop)

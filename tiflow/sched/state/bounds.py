@@ -35,6 +35,8 @@ class Bounds(Record, frozen=True):
     pool_groups_max: int = 1_000  #: groups of an open job at the same time, without dropped ones
     pool_tasks_max: int = 10_000_000  #: tasks in these groups
     pool_bytes_max: int = 64 << 20  #: size of the specs of these groups
+    appended_calls_max: int = 64  #: tasks of a group after `AppendCalls`; their items must fit into one block
+    appended_bytes_max: int = 16 << 10  #: size of these items
 
     executors_max: int = 10_000  #: alive at the same time
     executors_dead_max: int = 10_000  #: remembered executors that are not alive; the oldest are dropped first

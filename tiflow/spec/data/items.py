@@ -14,6 +14,7 @@ from msgspec import json, msgpack
 
 from tiflow.base.counting import VALUES_MAX, has_more_values
 from tiflow.errors import InvalidArgument
+from tiflow.spec.data.blocks import items_in, without_header
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK
 
@@ -58,16 +59,6 @@ def items_slice(blocks: Sequence[bytes], start: int, stop: int) -> bytes:
     return _encode(raw[start - base : stop - base])
 
 
-def join_blocks(first: bytes, second: bytes) -> bytes:
-    """Return a block with the items of two short blocks. No item is parsed."""
-    count = items_in(first) + items_in(second)
-    return b"".join((b"\xdc", count.to_bytes(2), _without_header(first), _without_header(second)))
-
-
-def _without_header(block: bytes) -> memoryview:
-    return memoryview(block)[3 if block[0] == 0xDC else 1 :]
-
-
 def paginate(blocks: Sequence[bytes]) -> Iterator[tuple[int, int, list[bytes | memoryview]]]:
     """Yield the pages for items: the range [start, stop) of their items, and the parts of their bytes."""
     page_bytes = min(max(PAGE_BYTES, sum(map(len, blocks)) // PAGES), PAGE_BYTES_MAX // 2)
@@ -87,7 +78,7 @@ def _runs(blocks: Sequence[bytes], bytes_max: int) -> Iterator[tuple[int, memory
     """Yield the number and the bytes of consecutive items: whole blocks, or single items of large blocks."""
     for block in blocks:
         if len(block) <= bytes_max:
-            yield items_in(block), _without_header(block)
+            yield items_in(block), without_header(block)
         else:
             yield from ((1, memoryview(item)) for item in _decode_raw(block))
 
@@ -109,16 +100,6 @@ def items_count(blocks: Sequence[bytes]) -> int:
 
 def are_distinct(blocks: Sequence[bytes]) -> bool:
     return len({bytes(item) for block in blocks for item in _decode_raw(block)}) == items_count(blocks)
-
-
-def items_in(block: bytes) -> int:
-    """Return the length of a msgpack array, which its first bytes contain."""
-    head = block[0] if block else 0
-    if head & 0xF0 == 0x90:
-        return head & 0x0F
-    if head == 0xDC and len(block) >= 3:
-        return int.from_bytes(block[1:3], "big")
-    raise InvalidField("items", f"a block is not a msgpack array of at most {ITEMS_PER_BLOCK} items")
 
 
 def check_items(blocks: Sequence[bytes], key: str) -> None:

@@ -1,0 +1,24 @@
+"""Counts and joins blocks of items by their headers. The state machine uses this, so no item is ever parsed."""
+
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.model import ITEMS_PER_BLOCK
+
+
+def items_in(block: bytes) -> int:
+    """Return the length of a msgpack array, which its first bytes contain."""
+    head = block[0] if block else 0
+    if head & 0xF0 == 0x90:
+        return head & 0x0F
+    if head == 0xDC and len(block) >= 3:
+        return int.from_bytes(block[1:3], "big")
+    raise InvalidField("items", f"a block is not a msgpack array of at most {ITEMS_PER_BLOCK} items")
+
+
+def join_blocks(first: bytes, second: bytes) -> bytes:
+    """Return a block with the items of two short blocks."""
+    count = items_in(first) + items_in(second)
+    return b"".join((b"\xdc", count.to_bytes(2), without_header(first), without_header(second)))
+
+
+def without_header(block: bytes) -> memoryview:
+    return memoryview(block)[3 if block[0] == 0xDC else 1 :]
