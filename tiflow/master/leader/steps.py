@@ -24,6 +24,7 @@ from tiflow.errors import (
 from tiflow.master.archive.archive import Archive
 from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.dispatch import predates_restore
+from tiflow.master.leader.placement import Placer
 from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.retry_defaults import with_retry_policy
@@ -33,7 +34,7 @@ from tiflow.sched.apply.calls import named_child
 from tiflow.sched.apply.steps import has_ended
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Placement
+from tiflow.sched.state.model import Group, Placement
 from tiflow.sched.state.quota import Level, QuotaExceeded, memory_exhausted, shortage
 from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec import names
@@ -53,7 +54,8 @@ _encode = msgpack.Encoder().encode
 class StepRequests:
     """Serves the requests of workflows during one term."""
 
-    def __init__(self, term: Term, watchers: Watchers, archive: Archive, waits: Waits) -> None:
+    def __init__(self, term: Term, watchers: Watchers, archive: Archive, waits: Waits, placer: Placer) -> None:
+        self._placer = placer
         self._archive = archive
         self._term = term
         self._machine = term.machine
@@ -134,12 +136,8 @@ class StepRequests:
             await self._unarchive_child(placement, request.begin[0], request.child)
             if placement.id not in self._machine.state.placements:
                 return _EXIT
-        if request.begin or request.outcome:
-            await self._proposer.propose_internal(self._command(placement, call.index, request))
-            self._waits.end_stall(placement.id, call.index)
-            state = self._machine.state
-            if state.has_waiting() or state.closing or (request.begin and request.begin[0].wait_ms):
-                self._term.wake()
+        if (request.begin or request.outcome) and not await self._record(placement, call.index, request):
+            return _EXIT
         if placement.group != MASTER_GROUP:
             return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
         if predates_restore(self._machine.state, placement):
@@ -161,6 +159,30 @@ class StepRequests:
         if crash is None or crash.step in state.steps.of(uid).steps:
             return reply
         return replace(reply, crash=crash)
+
+    async def _record(self, placement: Placement, index: int, request: StepRequest) -> bool:
+        """Commit the steps of a request, and return whether the process goes on. The same log entry places the new
+        tasks, or suspends the job if it waits for one of them and no slot is free; see `_linger`."""
+        command = await self._proposer.admit(self._command(placement, index, request))
+        propose, is_suspended = self._proposer.propose_internal, False
+        if request.awaits and request.linger_ms <= LINGER_MS_MIN and not _has_free_slot(self._machine.state):
+            suspend = SuspendJob(placement.id, request.awaits, request.after)
+            _, is_suspended = await asyncio.gather(propose(command), propose(suspend))
+        else:
+            self._place_tasks(placement.uid, command)
+            await propose(command)
+        self._waits.end_stall(placement.id, index)
+        state = self._machine.state
+        has_timer = request.begin and request.begin[0].wait_ms
+        if state.queued_groups(placement.uid) or request.child or has_timer or state.closing:
+            self._term.wake()
+        return not is_suspended
+
+    def _place_tasks(self, uid: int, command: RecordSteps) -> None:
+        """Place the tasks of new steps, unless they may have to wait for a backoff or for other steps."""
+        spec = command.group
+        if spec is not None and not command.has_failed and not any(step.needs for step in command.begin):
+            self._placer.place_new(self._machine.state.job_of(uid), [Group(uid, spec.name, 0, spec.count, spec=spec)])
 
     async def _unarchive_child(self, placement: Placement, step: StepSpec, child: JobSpec) -> None:
         """Return the job that has the key of this step to the state, so that its parent can adopt it."""
@@ -223,13 +245,13 @@ class StepRequests:
 
 def _is_slot_needed(state: State) -> bool:
     """Return whether all slots are taken, and further tasks wait in a queue or on an executor."""
-    has_waiting = bool(state.queues)
-    for uid, executor in state.executors.items():
-        free = executor.slots - state.active(uid)
-        if free > 0:
-            return False
-        has_waiting = has_waiting or free < 0
-    return has_waiting
+    if _has_free_slot(state):
+        return False
+    return bool(state.queues) or any(state.active(uid) > one.slots for uid, one in state.executors.items())
+
+
+def _has_free_slot(state: State) -> bool:
+    return any(state.active(uid) < executor.slots for uid, executor in state.executors.items())
 
 
 def _decode(data: bytes) -> StepRequest:

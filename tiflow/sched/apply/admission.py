@@ -18,6 +18,7 @@ from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
     AnyCommand,
+    AppendCalls,
     AskOnce,
     CancelJob,
     CancelTasks,
@@ -60,12 +61,13 @@ from tiflow.sched.state.commands import (
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
-from tiflow.spec.data.items import are_distinct
+from tiflow.spec.data.items import are_distinct, check_items
 from tiflow.spec.deployed import apps
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.limits import NO_RATE
 from tiflow.spec.model import (
+    APPENDED_BYTES_MAX,
     ERROR_CHARS_MAX,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
@@ -211,9 +213,23 @@ def _add_group(state: Tables, command: AddGroup) -> AddGroup:
         raise InvalidField("type", "only the job master of a long-running job can start workers")
     if getattr(command.group.work, "durable", False):
         raise InvalidField("durable", "only the function of a workflow can start steps")
-    if command.group.secrets and (job := state.job_of(command.uid)) is not None:
-        secrets_of(state, job.spec.project, command.group.secrets.values())
+    _check_group_secrets(state, command.uid, command.group)
     return replace(command, spec_bytes=_check_added(command.group))
+
+
+def _append_calls(state: Tables, command: AppendCalls) -> AppendCalls:
+    if len(command.items) > APPENDED_BYTES_MAX:
+        raise InvalidField("items", f"must have at most {APPENDED_BYTES_MAX} bytes; add a group", len(command.items))
+    check_items([command.items], "items")
+    group = state.groups.get((command.uid, command.group))
+    if group is not None and group.spec is not None:
+        _check_group_secrets(state, command.uid, group.spec)
+    return command
+
+
+def _check_group_secrets(state: Tables, uid: int, group: GroupSpec) -> None:
+    if group.secrets and (job := state.job_of(uid)) is not None:
+        secrets_of(state, job.spec.project, group.secrets.values())
 
 
 def _check_added(group: GroupSpec) -> int:
@@ -396,6 +412,7 @@ def _check_fields(_state: Tables, command: _Command) -> _Command:
 
 _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     AddGroup: _add_group,
+    AppendCalls: _append_calls,
     AskOnce: _ask_once,
     DeployApp: _deploy_app,
     DrainExecutor: _check_fields,
