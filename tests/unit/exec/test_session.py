@@ -6,7 +6,9 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
+
+import pytest
 
 from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import FakeLeader, python
@@ -69,6 +71,26 @@ async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, 
 
     assert time.monotonic() - began_s > 0.3
     assert max(beat.lease_left_ms for beat in leader.beats) <= 101_200
+
+
+@pytest.mark.parametrize(("stretch_s", "expected_s"), [(0.0, {600.5}), (5.5, {606.125, 606.25})])
+async def test_executors_on_one_machine_send_heartbeats_together_only_in_a_small_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stretch_s: float, expected_s: set[float]
+) -> None:
+    clock, next_beats_s = Mock(), set()
+    monkeypatch.setattr("tiflow.exec.net.session.now", clock)
+    monkeypatch.setattr("tiflow.exec.net.session.time", Mock(monotonic=clock))
+    for began_s in (600.125, 600.25):
+        clock.return_value = began_s
+        session = session_with(Mock(address="127.0.0.1:1"), idle_runner(), tmp_path)
+        session._pace.stretch_s = stretch_s
+        wait = AsyncMock(side_effect=EOFError)
+        session._wake = Mock(wait=wait)
+        with pytest.raises(EOFError):
+            await session._send(AsyncMock())
+        next_beats_s.add(began_s + wait.call_args.args[0])
+
+    assert next_beats_s == expected_s
 
 
 async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_path: Path) -> None:

@@ -392,7 +392,7 @@ class Session:
                 held_at = now() + HELD_BEATS * self._pace.interval_s
                 await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
             if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.unhealthy:
-                last_beat_at = now() - time.monotonic() % self._pace.interval_s  # in step with `next_round`
+                last_beat_at = self._beat_time()
                 self._sent_unhealthy = self._agent.unhealthy
                 await self._send_heartbeat(stream)
             if now() >= kept_at:
@@ -437,6 +437,16 @@ class Session:
             if self._agent.lapsed:
                 raise _Disconnect("the lease is lost")
             await self._wake.wait(max(0.0, wait_s))
+
+    def _beat_time(self) -> float:
+        """Return the time from which the interval until the next heartbeat counts.
+
+        In a small cluster, heartbeats are in step with `next_round`. In a large cluster they must stay spread over
+        the interval, but all executors and containers of a machine have the same rounds.
+        """
+        if self._pace.stretch_s:
+            return now()
+        return now() - time.monotonic() % self._pace.interval_s
 
     def _flush_at(self) -> float:
         """Return when to send the pending reports. Each batch costs a commit, so a busy executor collects them."""
