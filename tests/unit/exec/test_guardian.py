@@ -268,6 +268,7 @@ def test_launchers_are_forked_in_batches_while_commands_follow_quickly(
     forks = []
     with agent_end, guardian_end:
         guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+        guard._until_ns = sys.maxsize
         for number in range(200):
             clock.monotonic.return_value = number * pause_s
             guard._launchers.launch(command(), [])
@@ -277,3 +278,18 @@ def test_launchers_are_forked_in_batches_while_commands_follow_quickly(
         guard._launchers.close_sockets()
 
     assert [count for count in forks[-120:] if count] == [largest] * batches
+
+
+def test_a_batch_of_launchers_does_not_delay_the_end_of_the_lease(sandbox, monkeypatch):
+    fork = Mock(side_effect=itertools.count(1 << 30))
+    monkeypatch.setattr(procs, "fork_for_exec", fork)
+    monkeypatch.setattr(procs, "boot_ns", lambda: fork.call_count)
+    monkeypatch.setattr(launchers.Launchers, "batch_size", lambda _: launchers.BATCH_MAX)
+    agent_end, guardian_end = socket.socketpair()
+    with agent_end, guardian_end:
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
+        guard._until_ns = 2
+        guard._fork_launchers()
+        guard._launchers.close_sockets()
+
+    assert fork.call_count == 2

@@ -104,7 +104,7 @@ class Guardian:
             self._flush()
             if not self._launchers.batch_size():
                 self._kill_launchers()
-            elif self._started and not ended and not self._unanswered and procs.boot_ns() < self._until_ns:
+            elif self._started and not ended and not self._unanswered:
                 self._fork_launchers()
         if self._cgroups is not None:
             self._cgroups.kill_all()
@@ -251,6 +251,8 @@ class Guardian:
         guardian = os.getpid()
         with suppress(OSError):  # then the next command forks, and reports the error
             for _ in range(self._launchers.batch_size()):
+                if procs.boot_ns() >= self._until_ns:  # forks can be slow, and tasks must be killed in time
+                    return
                 name = f"l{next(self._launcher_numbers)}"
                 near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 with far:
