@@ -308,6 +308,20 @@ def test_a_job_with_lower_priority_does_not_take_the_backlog_of_one_with_higher_
     assert running(cluster, urgent) == before == 202
 
 
+def test_a_deep_backlog_does_not_starve_a_job_with_higher_priority_and_a_smaller_backlog(cluster):
+    cluster.register(slots=1)
+    tiny = submit(cluster, "tiny", count=10_000)
+    cycle(cluster, {tiny.uid: 16})
+    urgent = submit(cluster, "urgent", priority=60)
+
+    for _ in range(4):
+        end_tasks(cluster, 4)
+        cycle(cluster, {tiny.uid: 16, urgent.uid: 4})
+
+    assert running(cluster, urgent) == 1
+    assert running(cluster, tiny) == 16, "the backlog is filled again"
+
+
 def test_a_project_with_many_jobs_gets_the_same_share_as_one_with_a_single_job(cluster):
     cluster.apply(SetProject("many"))
     many = [submit(cluster, f"m{number}", "many", count=50) for number in range(20)]

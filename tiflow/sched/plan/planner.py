@@ -13,6 +13,7 @@ A task that may run long (it is slow, or was never measured) is not placed in a 
 backlogs of short tasks are refilled by each plan, so there might never be one. So while a job with such tasks has
 less than its share of slots, executors with the missing number of slots get no backlog from jobs of the same or a
 lower priority; their slots become free after about 100 ms. No backlog is placed behind a long task, either.
+Short tasks are protected in the same way from jobs of a lower priority, whose backlogs may be too deep for them.
 
 Tasks with limits are not in the queues of jobs; see `limited_tasks`. Those that their limits allow to start share the
 slots of their priority and project evenly with all other tasks.
@@ -471,11 +472,12 @@ class _Planner:
         jobs = sum(len(queue) for queue in queues)
         for queue in queues:
             for uid in self._sample(queue):
-                if all(self._depth(uid, name) for name in self._state.waiting[uid]):
+                is_higher = self._state.jobs[self._state.job_ids[uid]].spec.priority > priority
+                if not is_higher and all(self._depth(uid, name) for name in self._state.waiting[uid]):
                     continue
                 job_tasks = self._tasks_of(uid)
                 lacks = max(1, self._slots // jobs) - job_tasks.running
-                for demand, waiting in job_tasks.slot_demands() if lacks > 0 else ():
+                for demand, waiting in job_tasks.slot_demands(with_short=is_higher) if lacks > 0 else ():
                     known = demands.get(demand.constraint, (demand, 0))[1]
                     demands[demand.constraint] = (demand, known + min(lacks, waiting))
         warm: set[str] = set()
@@ -689,10 +691,13 @@ class _JobTasks:
             if isinstance(tasks, _SharedCalls) and tasks.key == key:
                 most -= tasks.join(most)
 
-    def slot_demands(self) -> Iterator[tuple[Demand, int]]:
-        """Yield the demands of groups that cannot use a backlog, and how many of their tasks wait for a slot."""
+    def slot_demands(self, *, with_short: bool) -> Iterator[tuple[Demand, int]]:
+        """Yield the demands of groups, and how many of their tasks wait for a slot. Groups that can use a backlog
+        are included only `with_short`."""
         for tasks in self._groups:
-            if not tasks.depth and (left := tasks.runs.available(tasks.allocated + 1) - tasks.allocated):
+            if tasks.depth and not with_short:
+                continue
+            if left := tasks.runs.available(tasks.allocated + 1) - tasks.allocated:
                 yield tasks.demand, max(left, tasks.group.fresh - tasks.allocated)
 
     def places(self) -> Iterator[Place]:
