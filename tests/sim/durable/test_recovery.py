@@ -13,6 +13,7 @@ from tests.sim.durable.schedule import simulation
 from tests.sim.durable.world import Session, World
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.planted import planted
+from tiflow.master.leader import steps
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import CancelJob, DeleteJob, PauseJob, ResumeJob
 from tiflow.sched.state.model import Job
@@ -138,3 +139,20 @@ def test_a_job_master_that_outlasts_a_restore_exits_and_records_nothing_after_lo
 
     assert msgpack.decode(session.replies[0].reply, type=StepReply).must_exit
     assert list(world.state.steps.of(placement.uid).steps) == recorded
+
+
+def test_a_job_master_that_outlasts_a_restore_does_not_suspend_its_job(world, monkeypatch):
+    """The step that it awaits may need a lost step, which only a replay can begin."""
+    monkeypatch.setattr(steps, "_has_free_slot", lambda state: False)
+    world.submit("order", [["sleep", 5]])
+    while not world.state.placements:
+        world.step()
+    (placement,) = world.state.placements.values()
+    Disasters(world, Random(0)).move()
+    session, request = Session(placement.executor), StepRequest(0, (StepSpec(2, SLEEP, wait_ms=5),), awaits=2)
+
+    world.requests.take(session, [pb.StepCall(placement=placement.id, request=msgpack.encode(request))])
+    while not session.replies:
+        world.commit() if world.proposed else world.loop.turn()
+
+    assert not world.state.groups[placement.uid, placement.group].held

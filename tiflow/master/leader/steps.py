@@ -165,7 +165,7 @@ class StepRequests:
         tasks, or suspends the job if it waits for one of them and no slot is free; see `_linger`."""
         command = await self._proposer.admit(self._command(placement, index, request))
         propose, is_suspended = self._proposer.propose_internal, False
-        if request.awaits and request.linger_ms <= LINGER_MS_MIN and not _has_free_slot(self._machine.state):
+        if _suspends_at_once(self._machine.state, placement, request):
             suspend = SuspendJob(placement.id, request.awaits, request.after)
             _, is_suspended = await asyncio.gather(propose(command), propose(suspend))
         else:
@@ -241,6 +241,12 @@ class StepRequests:
         own = steps[state.groups[placement.uid, placement.group].steps[index]]
         numbers = (own.spec.number, *own.spec.needs)[after : after + PAGE_STEPS + 1]
         return _page([steps[number] for number in numbers])
+
+
+def _suspends_at_once(state: State, placement: Placement, request: StepRequest) -> bool:
+    if predates_restore(state, placement):
+        return False  # the awaited step may need a lost step, which only a replay can begin
+    return bool(request.awaits) and request.linger_ms <= LINGER_MS_MIN and not _has_free_slot(state)
 
 
 def _is_slot_needed(state: State) -> bool:
