@@ -170,7 +170,10 @@ def use_app(ask: Ask) -> None:
 
 def use_pool(ask: Ask) -> None:
     uid = ask(api.SubmitJob(JobSpec("pool", (), open=True, client_ttl_ms=60_000), *token())).uid
-    ask(api.AddGroups(uid, 1, (NOWHERE,)))
+    items = items_encode([0])
+    calls = GroupSpec("calls", Python("m:f", attached=True), 1, items, selectors=NOWHERE.selectors)
+    ask(api.AddGroups(uid, 1, (NOWHERE, calls)))
+    ask(api.AppendCalls(uid, 3, calls.name, items[0]))
     ask(api.RenewClient(uid))
     ask(api.CancelTasks(uid, "main", 0, 1))
     ask(api.CloseGroups(uid))

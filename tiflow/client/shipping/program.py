@@ -75,12 +75,11 @@ def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
     return tuple(dict.fromkeys(entry for entry in found if not (entry + os.sep).startswith(inside_roots)))
 
 
-@cache
-def _installation_roots() -> frozenset[str]:
+def _installation_roots() -> set[str]:
     roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     roots += [*site.getsitepackages(), site.getusersitepackages()]
     roots.append(f"{tiflow.python.__path__[0]}/../exec")  # it is on the path of tasks with `packages`
-    return frozenset(map(os.path.abspath, roots))
+    return set(map(os.path.abspath, roots))
 
 
 def packed_modules(path: tuple[str, ...]) -> bytes:
