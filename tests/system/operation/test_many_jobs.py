@@ -176,6 +176,7 @@ def use_pool(ask: Ask) -> None:
     ask(api.AppendCalls(uid, 3, calls.name, items[0]))
     ask(api.RenewClient(uid))
     ask(api.CancelTasks(uid, "main", 0, 1))
+    ask(api.CancelTasks(uid, calls.name, 0, 2))
     ask(api.CloseGroups(uid))
     ask(api.DeleteJob("pool"))
 
