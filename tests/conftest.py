@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
+from tiflow.client import connect, connection
 from tiflow.client.shipping import program
 from tiflow.python import code
 
@@ -86,6 +87,20 @@ def own_program(monkeypatch: pytest.MonkeyPatch, collected_packages: set[str]) -
     read, because then their size would depend on the other tests."""
     monkeypatch.setattr(code, "NOT_OWN", (*code.NOT_OWN, *collected_packages))
     program.renew()
+
+
+@pytest.fixture(autouse=True)
+def own_connections() -> Iterator[None]:
+    """Forget the connections that a test leaves open. A later test of the same process would use them instead of its
+    own cluster, and the tests that share a process differ from run to run."""
+    token = connection._own_stack.set(connection._own_stack.get())
+    with pytest.MonkeyPatch.context() as patch:  # a test may undo its own `monkeypatch`
+        patch.setattr(connection, "_main_stack", connection._main_stack.copy())
+        patch.setattr(connection, "_open", connection._open.copy())
+        patch.setattr(connection, "_identities", set())
+        patch.setattr(connect, "_automatic", {})
+        yield
+    connection._own_stack.reset(token)
 
 
 @pytest.fixture

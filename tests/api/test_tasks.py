@@ -349,7 +349,6 @@ def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connecte
 @pytest.mark.tier(2)
 async def test_astart_does_not_borrow_the_connection_of_another_coroutine(cluster: Cluster, monkeypatch):
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", cluster.master_addrs)
-    monkeypatch.setattr("tiflow.client.connect._automatic", {})
     other = tiflow.Client(cluster.master_addrs)
 
     async def other_tenant():

@@ -245,6 +245,6 @@ def test_a_pool_deletes_results_while_it_is_still_open(new_cluster: NewCluster):
     eventually(lambda: not kept_by(cluster, "e1"))
 
 
-def test_a_pool_needs_a_master(new_cluster: NewCluster):
+def test_a_pool_needs_a_master():
     with pytest.raises(tiflow.errors.Unavailable, match="no master answered"):
         tiflow.connect("127.0.0.1:9", timeout=0.5).executor().submit(abs, 1).result(LONG_S)

@@ -26,6 +26,8 @@ archive.Archive.forget_old = forget_old
 
 def archived_ids(cluster, name):
     with closing(sqlite3.connect(cluster.data_dir(name) / "raft/archive.db")) as database:
+        if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'jobs'").fetchall():
+            return []  # a master creates its tables with its first record, and a follower may be late
         return [id for (id,) in database.execute("SELECT id FROM jobs ORDER BY uid")]
 
 

@@ -1,22 +1,13 @@
 """Which connection a thread uses if it has none of its own. No call is sent."""
 
 import asyncio
-import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import tiflow
-from tiflow.client import connection
 from tiflow.client.connect import current_client
 from tiflow.errors import FailedPrecondition
-
-
-@pytest.fixture(autouse=True)
-def new_process(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(connection, "_identities", set())
-    monkeypatch.setattr(connection, "_main_stack", [])
-    monkeypatch.setattr(connection, "_open", weakref.WeakKeyDictionary())
 
 
 def tenant(name: str) -> tiflow.Client:
