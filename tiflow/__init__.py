@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, signal, sleep, workflow
+    from tiflow.sdk.workflow import Workflow, continue_as_new, signal, sleep, timer, workflow
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
 
@@ -57,6 +57,7 @@ __all__ = [
     "Workflow",
     "as_completed",
     "connect",
+    "continue_as_new",
     "current",
     "gather",
     "load_job",
@@ -64,6 +65,7 @@ __all__ = [
     "signal",
     "sleep",
     "task",
+    "timer",
     "wait",
     "workflow",
 ]
@@ -90,6 +92,8 @@ _MODULES = {
     "put": "tiflow.client.connect",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",
+    "timer": "tiflow.sdk.workflow",
+    "continue_as_new": "tiflow.sdk.workflow",
     "task": "tiflow.sdk.task",
     "wait": "tiflow.sdk.waiting",
     "workflow": "tiflow.sdk.workflow",

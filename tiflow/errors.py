@@ -229,8 +229,17 @@ class TaskFailed(Exception):
         return f"task {self.index} of group {self.group} of job {self.job_id}: {error} (its log: `{log}`)"
 
 
-class Canceled(CancelledError):
-    """The future or the job was canceled, so it has no result."""
+class Canceled(BaseException):
+    """Raised once inside a workflow whose job is canceled, so that `except` and `finally` blocks can undo its work.
+
+    Like `KeyboardInterrupt`, it passes through ``except Exception``. ``except tiflow.Canceled`` also catches the
+    `CallCanceled` of a future or a job.
+    """
+
+
+class CallCanceled(Canceled, CancelledError):
+    """The future or the job was canceled, so it has no result. This is an ordinary `Exception`, because the code that
+    has asked for the result was not canceled itself."""
 
 
 class RemoteError(Exception):

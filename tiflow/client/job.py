@@ -378,12 +378,13 @@ class Job(HasFuture[R_co]):
 
     # ---- changing
 
-    def cancel(self, *, reason: str = "") -> JobInfo:
+    def cancel(self, *, reason: str = "", force: bool = False) -> JobInfo:
         """Cancel the job, and record the `reason` in its history. An ended job does not change.
 
         Running tasks get SIGTERM, and SIGKILL after their grace period. Use `wait` to wait for their end.
+        A workflow then gets `tiflow.Canceled`, and can clean up during its `grace`. `force` skips or ends that.
         """
-        return self._client._masters.call(api.CancelJob(self.id, reason, self.uid))
+        return self._client._masters.call(api.CancelJob(self.id, reason, self.uid, force))
 
     def pause(self, *, reason: str = "") -> JobInfo:
         """Start no more tasks of the job, and record the `reason` in its history. An ended job does not change.

@@ -18,7 +18,7 @@ from tiflow.client.fetch import Kept
 from tiflow.client.job_list import LIST_MAX
 from tiflow.client.outcomes import FETCH_THREADS, Outcome
 from tiflow.client.threads import WAIT_S_MAX, Threads, resolve
-from tiflow.errors import Canceled, NotFound, TaskFailed
+from tiflow.errors import CallCanceled, NotFound, TaskFailed
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.future import Future
 from tiflow.python.running import check_may_block
@@ -140,7 +140,7 @@ class JobReader:
         if record.exception is not None:
             return record.exception
         if record.state == "canceled" and job.state != "failed":
-            return Canceled(f"job {self._id} was canceled")
+            return CallCanceled(f"job {self._id} was canceled")
         reason = record.error
         if record.state == "canceled" or job.durable:
             reason = job.error or reason
@@ -277,7 +277,7 @@ class JobReader:
             self._watches += 1
         update = next(self._updates, None)
         if self.is_abandoned:
-            raise Canceled(f"the results of job {self._id} are no longer read")
+            raise CallCanceled(f"the results of job {self._id} are no longer read")
         if update is None:
             self._updates, self._has_all_rows = None, True
             return False

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Never, Protocol, Self, TypeAlias
 
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -285,8 +285,11 @@ class Runner(Protocol):
         some of the futures before all are done, so a workflow need not wake up for each one.
         """
 
-    def sleep(self, duration_ms: int) -> None:
-        """Wait for a duration."""
+    def timer(self, duration_ms: int) -> Any:
+        """Return a `Future` that is done after a duration."""
+
+    def continue_as_new(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Never:
+        """Leave the function of the workflow, which then begins again with these arguments."""
 
     def signal(self, name: str) -> Any:
         """Return a `Future` for the next signal with this name."""

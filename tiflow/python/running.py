@@ -42,7 +42,7 @@ class Process(Protocol):
 
     def leave(self, error: str = "") -> Never:
         """Raise `Leaving`. Whatever the function does next, the task continues in another attempt or, with an error,
-        has failed. If the task was stopped, or the function does not end soon, the process exits instead."""
+        has failed. The process exits instead if the task was stopped, or if the function would handle `Leaving`."""
 
 
 class Attempt(NamedTuple):

@@ -16,8 +16,8 @@ from tiflow.python.runner import Function
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, GroupSpec, JobSpec
-from tiflow.spec.options import WORKFLOW, check_options, plain
-from tiflow.spec.steps import NEEDS_MAX, Data
+from tiflow.spec.options import START, WORKFLOW, check_options, plain
+from tiflow.spec.steps import GRACE, NEEDS_MAX, Data
 
 PLAIN_BYTES_MAX = 4 << 10
 NAME_CHARS_MAX = 60
@@ -129,10 +129,13 @@ def is_workflow(value: object) -> TypeGuard[Function]:
 
 
 def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dict[str, Any]:
-    """Return the options for the job of a workflow, with specs for the workflows in `on_failure` and `on_success`."""
+    """Return the options for the job of a function, with specs for the workflows in `on_failure` and `on_success`."""
     options = workflow.run_options
     jobs = {key: job for key in ("on_failure", "on_success") if is_workflow(job := options.get(key))}
-    given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, WORKFLOW)
+    place = WORKFLOW if workflow.is_workflow else START
+    given = check_options({**options, **{key: spec_of(job) for key, job in jobs.items()}}, place)
+    if workflow.is_workflow:
+        given.setdefault("grace", GRACE)
     return with_own_limit(given, workflow)
 
 

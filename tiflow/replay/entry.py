@@ -13,8 +13,8 @@ from typing import Any
 from msgspec import convert
 
 from tiflow.base.task_variables import task_variables
-from tiflow.errors import TaskStopped
-from tiflow.python import calls, running
+from tiflow.errors import Canceled, TaskStopped
+from tiflow.python import calls, handlers, running
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import workflow_runner
 from tiflow.python.running import Attempt, CurrentAttempt, Process
@@ -22,11 +22,11 @@ from tiflow.python.workflows import Arguments
 from tiflow.replay.data import Store
 from tiflow.replay.ledger import ask
 from tiflow.replay.perform import perform, run
-from tiflow.replay.replay import Replay
+from tiflow.replay.replay import Continuing, Replay
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
 from tiflow.spec.notifications import EVENT_VARIABLE
-from tiflow.spec.steps import Step, StepRequest
+from tiflow.spec.steps import JOB_CANCELED, Step, StepRequest
 
 
 def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
@@ -43,7 +43,7 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
 def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store) -> bytes:
     """Replay the function of a workflow, and return its encoded result. Raises CallFailed and Leaving."""
     process.unwinds = False
-    promotions = _promotions()
+    handlers.note_start()
     replay = None
     try:
         replay = Replay(process, attempt, store)
@@ -54,20 +54,23 @@ def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], it
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
             if attempt.spec.cause is not None and _takes_argument(function):  # of on_failure
                 args = [json.loads(os.environ[EVENT_VARIABLE])]
-            value = replay.finish(run(process, function, args, kwargs))
+            value = _run_round(process, replay, function, *replay.begin(args, kwargs))
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_caller()
             raised = Raised.capture(error, attempt.mask)
             replay.ledger.check_complete(raised.description[:300])
             replay.finish_calls()
-            replay.record_end(lambda: store.failure(raised))
+            if isinstance(error, Canceled) and replay.ledger.cancel_order:
+                replay.record_end(lambda: JOB_CANCELED)
+            else:
+                replay.record_end(lambda: store.failure(raised))
             raise CallFailed(raised, final=True) from None
         if item.is_child:  # its parent takes the outcome from this step
             replay.record_end(lambda: store.success(result))
         return result
     except running.Leaving as leaving:
-        _finalize_locals(leaving, has_old_objects=promotions != _promotions())
+        _finalize_locals(leaving)
         raise
     finally:
         workflow_runner.set(None)
@@ -77,18 +80,24 @@ def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], it
             process.retire()
 
 
-def _promotions() -> int:
-    """Count the garbage collections that have moved objects to the oldest generation."""
-    return sum(generation["collections"] for generation in gc.get_stats()[1:])
+def _run_round(process: Process, replay: Replay, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    try:
+        value = run(process, function, args, kwargs)
+    except Continuing as continuing:
+        arguments = continuing.args
+    else:
+        return replay.finish(value)
+    inspect.signature(function).bind(*arguments[0], **arguments[1])  # the next round could never start
+    return replay.end_round(arguments)
 
 
-def _finalize_locals(error: BaseException | None, *, has_old_objects: bool) -> None:
+def _finalize_locals(error: BaseException | None) -> None:
     """Close the generators of an unwound function while their `finally` blocks cannot take steps. Later, the tasks
     that these blocks call would run unrecorded, or as steps of another workflow."""
     while error is not None:
         traceback.clear_frames(error.__traceback__)
         error = error.__context__
-    gc.collect(2 if has_old_objects else 1)  # a full collection takes longer than a short replay
+    gc.collect(2 if handlers.has_old_objects() else 1)  # a full collection takes longer than a short replay
 
 
 def _takes_argument(function: Callable[..., Any]) -> bool:

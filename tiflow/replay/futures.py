@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Never
 from weakref import WeakSet
 
-from tiflow.errors import FailedPrecondition
+from msgspec.structs import replace
+
+from tiflow.errors import Canceled, FailedPrecondition
 from tiflow.python.future import Future
 from tiflow.python.runner import wait_ms
 from tiflow.python.workflows import Input
@@ -14,7 +16,7 @@ from tiflow.replay.data import Store
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import value_of
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import ANY, SIGNAL, SLEEP, TIMEOUT
+from tiflow.spec.steps import ANY, CANCEL, FORCE, SIGNAL, SLEEP, TIMEOUT
 
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 
@@ -47,13 +49,12 @@ class StepFuture(Input, Future[Any]):
         return True
 
     def cancelled(self) -> bool:
-        return False
+        return self._waiter.is_canceled(self.number)
 
-    def cancel(self, force: bool = False) -> Never:
-        raise FailedPrecondition(
-            "a workflow cannot cancel its futures; limit a task with the option `timeout` and a child with "
-            "`deadline`, and simply stop waiting for a signal"
-        )
+    def cancel(self, force: bool = False) -> bool:
+        """See `Future.cancel`. Timers and children are canceled without `force`, too. The answer is recorded."""
+        self._waiter.cancel(self.number, force=force)
+        return self.cancelled()
 
     def __await__(self) -> Never:
         raise FailedPrecondition(f"a workflow cannot await a future, because a replay would differ; {_REMEDY}")
@@ -91,6 +92,10 @@ class SignalFuture(StepFuture):
         self.name = name
         self._hash = serial
 
+    def cancel(self, force: bool = False) -> bool:
+        """Return False. There is nothing to stop, because a future that nothing waits for takes no signal."""
+        return False
+
     def step_number(self) -> int:
         if not self.number:
             (number,) = self._waiter.offer([self])
@@ -99,6 +104,22 @@ class SignalFuture(StepFuture):
 
     def __repr__(self) -> str:
         return f"<future of signal {self.name}>"
+
+
+class StartedJob:
+    """What `start` returns in a workflow. Only the id of the job is the same in each replay."""
+
+    def __init__(self, id: str) -> None:
+        self.id = id
+
+    def __getattr__(self, name: str) -> Never:
+        raise AttributeError(
+            f"a job that a workflow has started has only an id, and no {name}; use `submit` to wait for a result, or "
+            "pass the id to a task"
+        )
+
+    def __repr__(self) -> str:
+        return f"<started job {self.id}>"
 
 
 class Waiter:
@@ -117,13 +138,34 @@ class Waiter:
         self._signal_count = 0
         self._free: defaultdict[str, list[int]] = defaultdict(list)  #: by name: signal steps that have no future
 
-    def begin(self, kind: str, name: str, duration_ms: Millis | None = None) -> int:
-        """Begin a step that only waits, and return its number."""
-        spec = self._ledger.next(kind, name, wait_ms=duration_ms)
+    def begin(self, kind: str, name: str, duration_ms: Millis | None = None, needs: tuple[int, ...] = ()) -> int:
+        """Begin a step that has no task, and return its number."""
+        spec = self._ledger.next(kind, name, sum(needs), duration_ms)
         if spec.number not in self._ledger.steps:
             self._flush()
-            self._ledger.send(begin=(spec,))
+            self._ledger.send(begin=(replace(spec, needs=needs),))
         return spec.number
+
+    def cancel(self, number: int, *, force: bool) -> None:
+        ledger = self._ledger
+        self.was_read.add(number)  # the function has no use for its failure either
+        if number in self.seen:
+            return
+        count = ledger.count
+        own = self.begin(CANCEL, FORCE if force else "", needs=(number,))
+        if ledger.has_ended(number) and ledger.order_of(number) < ledger.order_of(own):
+            self.seen[number] = count
+
+    def is_canceled(self, number: int) -> bool:
+        """Whether the function has learned that a step was canceled."""
+        if number not in self.seen:
+            return False
+        outcome = self._ledger.steps[number].outcome
+        return outcome is not None and outcome.is_canceled
+
+    def unreceived(self) -> tuple[int, ...]:
+        """Return the signal steps that no future has taken."""
+        return tuple(number for numbers in self._free.values() for number in numbers)
 
     def signal(self, name: str) -> SignalFuture:
         self._ledger.check_caller()
@@ -185,7 +227,10 @@ class Waiter:
             offered = self.offer(signals)  # again, because the caller may have taken a step with another future
             ended.extend(number for number in ledger.ended[known:] if number in left or number == timer)
             known = len(ledger.ended)
-            if number := self._first_signal(offered, ended):
+            number = self._first_signal(offered, ended)
+            if ledger.must_raise and ledger.is_late(number or next(iter(ended), 0)):
+                ledger.check_canceled()
+            if number:
                 future = offered[number]
                 self.take(future, number)
                 signals.remove(future)
@@ -227,11 +272,11 @@ class Waiter:
     def all_completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> None:
         """Wait for all futures. If that raises TimeoutError, none of the futures has taken a signal."""
         signals = sorted((one for one in futures if one in self.signals), key=hash)
-        if timeout_ms is None:  # this wakes the job less often
+        if timeout_ms is None and not self._ledger.must_raise:  # this wakes the job less often
             self.wait_for_all([*self.offer(signals), *(one.number for one in futures if one.number)])
         try:
             list(self.completed(futures, timeout_ms))
-        except TimeoutError:
+        except (TimeoutError, Canceled):
             for future in signals:
                 if future.number:
                     insort(self._free[future.name], future.number)

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec import msgpack
 
 from tiflow.base.decoders import decoder
+from tiflow.errors import Canceled
 from tiflow.python.runner import ONLY_OWN_THREAD
 from tiflow.python.running import Process
 from tiflow.replay.callers import Callers
@@ -18,8 +19,11 @@ from tiflow.spec.record import share_defaults
 from tiflow.spec.steps import (
     ANY,
     CALL,
+    CANCELED,
+    CONTINUE,
     END,
     JOB,
+    JOB_CANCELED,
     LINGER_MS_MAX,
     LINGER_MS_MIN,
     NAME_CHARS_MAX,
@@ -76,6 +80,9 @@ class Ledger:
         self._order = 0
         self.crash: Crash | None = None  #: see `StepReply`
         self.losses = 0  #: see `StepReply`
+        self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
+        self.has_raised = False  #: whether the function has received `Canceled`
+        self.round = 0  #: see `StepSpec`
         self.callers = Callers()
         self.is_active = True  #: whether the function runs, and none of its steps
         self._caller = os.getpid(), threading.get_ident()
@@ -98,15 +105,46 @@ class Ledger:
         if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
             self._process.leave()
 
+    @property
+    def must_raise(self) -> bool:
+        """Whether the job was canceled, and the function does not know it yet."""
+        return bool(self.cancel_order) and not self.has_raised
+
+    def is_late(self, number: int) -> bool:
+        """Whether the job was canceled before this step had ended. A call that has finished nevertheless is in time,
+        so that the function can undo it. All calls have stopped before the replay, so the answer never changes."""
+        step = self.steps.get(number)
+        if step is None or step.outcome in (None, JOB_CANCELED):
+            return True
+        return step.order >= self.cancel_order and step.spec.kind != CALL
+
+    def check_canceled(self) -> None:
+        """Raise `Canceled` if the function has taken all steps from before that, and record the position.
+
+        This is called before each step, and instead of each wait for a late step.
+        """
+        if not self.must_raise:
+            return
+        known = self.steps.get(self.count + 1)
+        if self.count < self._recorded and (known is None or known.spec.kind != CANCELED):
+            return
+        self.has_raised = True
+        spec = self.next(CANCELED)
+        if known is None:
+            self.send(begin=(spec,), outcome=JOB_CANCELED)
+        raise Canceled(JOB_CANCELED.error)
+
     def order_of(self, number: int) -> int:
         return self.steps[number].order
 
     def next(self, kind: str, name: str = "", digest: int = 0, wait_ms: Millis | None = None) -> StepSpec:
         """Return the next step of the function. If another one was recorded, the job fails."""
         self.check_caller()
+        if kind not in (END, CONTINUE):
+            self.check_canceled()
         self.count += 1
         name, line = name[:NAME_CHARS_MAX], "" if kind == END else self.callers.note()
-        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
+        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name], self.round)
         self._counts[kind, name] += 1
         if self.count == max(1, self._recorded):
             self._replay_s = time.process_time() - self._began_s
@@ -114,11 +152,14 @@ class Ledger:
         if known is not None and (known.spec.kind, known.spec.name, known.spec.digest) != (kind, spec.name, digest):
             is_same = (known.spec.kind, known.spec.name) == (kind, spec.name)
             self.diverge(known, _shown(spec) + " with other arguments" * is_same)
+        if known is None and self.must_raise and kind in (CALL, JOB):  # it was submitted, but not yet sent
+            self.send(begin=(spec,), outcome=JOB_CANCELED)
         return spec
 
     def check_complete(self, instead: str) -> None:
         """Fail the job if the function has ended before a recorded step."""
-        later = [step for number, step in self.steps.items() if number > self.count and step.spec.kind != END]
+        later = [step for number, step in self.steps.items() if number > self.count]
+        later = [step for step in later if step.spec.kind not in (END, CONTINUE, CANCELED)]
         if later:
             self.diverge(min(later, key=lambda step: step.spec.number), instead)
 
@@ -145,6 +186,7 @@ class Ledger:
 
     def _take(self, reply: StepReply) -> None:
         self.crash, self.losses = reply.crash, reply.losses
+        self.cancel_order = reply.cancel_order
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is not None:

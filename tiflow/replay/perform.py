@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from tiflow.base.task_variables import task_variables
-from tiflow.errors import TaskFailed, TaskStopped
+from tiflow.errors import CallCanceled, TaskFailed, TaskStopped
 from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, Process
@@ -77,8 +77,12 @@ def first_failure(steps: Sequence[Step]) -> Outcome | None:
 
 
 def value_of(step: Step, store: data.Store) -> Any:
-    """Return the value of a call or a job that has ended, or raise its exception."""
+    """Return the value of a step that has ended, or raise its exception."""
     assert step.outcome is not None
+    if step.outcome.is_canceled:
+        raise CallCanceled(step.outcome.error)
+    if step.outcome == Outcome():  # of a timer
+        return None
     if not step.outcome.data:
         # with its project, because the error may be read in another one
         variables = task_variables()

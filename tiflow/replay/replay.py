@@ -1,5 +1,6 @@
 """Runs the function of a workflow from its top. Steps that were recorded return their outcomes at once."""
 
+import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -8,7 +9,7 @@ from typing import Any, Never
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
+from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, TaskStopped
 from tiflow.python import running, workflows
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
@@ -17,22 +18,26 @@ from tiflow.python.running import Attempt, Process
 from tiflow.python.workflows import Arguments
 from tiflow.replay import data, specs
 from tiflow.replay.data import Store
-from tiflow.replay.futures import StepFuture, Waiter
+from tiflow.replay.futures import StartedJob, StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
+from tiflow.spec import names
 from tiflow.spec.failures import describe
 from tiflow.spec.keys import derive_key
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import GroupSpec, Millis, Ulimits
 from tiflow.spec.options import STEP, check_options, retry_policy
 from tiflow.spec.steps import (
+    ANY,
     BEGIN_MAX,
     CALL,
+    CONTINUE,
     END,
     JOB,
+    JOB_CANCELED,
     NEEDS_MAX,
-    SIGNAL,
     SLEEP,
+    START,
     WAIT_MS_MAX,
     Outcome,
     StepSpec,
@@ -42,6 +47,10 @@ UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
 #: a plain call of a task with other options than these runs in a task of its own
 _LOCAL_OPTIONS = frozenset({"retries", "retry_on", "backoff", "backoff_max", "output"})
+
+
+class Continuing(BaseException):
+    """Ends the function of a workflow that continues as new. Its `args` are the new args and kwargs."""
 
 
 class _Unsent(Struct):
@@ -64,6 +73,18 @@ class Replay:
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
+
+    def begin(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """Return the arguments of this round. In a canceled job, first wait until the calls have stopped."""
+        ledger = self.ledger
+        if ledger.cancel_order:
+            calls = (step for step in ledger.steps.values() if step.spec.kind == CALL)
+            self._waiter.wait_for_all([step.spec.number for step in calls if step.order < ledger.cancel_order])
+        first = ledger.steps.get(1)
+        if first is not None and first.spec.begins_round and first.outcome is not None:
+            ledger.count, ledger.round = 1, first.spec.round
+            args, kwargs = pickle.loads(self._store.read(first.outcome.data))
+        return args, kwargs
 
     # ---- calls of tasks
 
@@ -202,9 +223,9 @@ class Replay:
 
     # ---- other steps
 
-    def _start_child(self, function: Function, args: Any, kwargs: Any) -> StepFuture:
+    def _start_child(self, function: Function, args: Any, kwargs: Any, kind: str = JOB) -> StepFuture:
         """Start another job, when the futures among its arguments have ended."""
-        spec = self._next(JOB, function, args, kwargs)
+        spec = self._next(kind, function, args, kwargs)
         if spec.number not in self.ledger.steps and (dumped := self._dump(spec, (args, kwargs))):
             self._waiter.wait_for_all(dumped[1])
             if failure := first_failure([self.ledger.steps[number] for number in dumped[1]]):
@@ -218,8 +239,11 @@ class Replay:
         id = f"{spec.name}-{derive_key(self._attempt.job_key, spec.path)[:16]}"
         try:
             args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
-            item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)
-            child = specs.child(self._attempt, function, item, id)
+            if function.is_workflow:
+                item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=spec.kind == JOB)
+                child = specs.child(self._attempt, function, item, id)
+            else:
+                child = specs.started_call(self._attempt, function, args, kwargs, id)
             child = workflows.with_argument_keys(child, function, args, kwargs)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
@@ -227,8 +251,20 @@ class Replay:
             if taken := self.ledger.send(begin=(spec,), child=child):
                 self._fail(spec, AlreadyExists(taken))
 
-    def sleep(self, duration_ms: Millis) -> None:
-        self._waiter.wait_for_all([self._waiter.begin(SLEEP, "", duration_ms)])
+    def start(self, function: Function, args: Any, kwargs: Any) -> StartedJob:
+        """Start a job that does not end with the workflow."""
+        future = self._start_child(function, args, kwargs, START)
+        future.result()
+        return StartedJob(names.bare(self.ledger.steps[future.number].child_id))
+
+    def start_map(self, function: Function, iterables: Any, kwargs: Any) -> Never:
+        raise FailedPrecondition(
+            f"a workflow cannot use start_map; use {function.__name__}.map, call {function.__name__}.start for each "
+            "item, or start the job in a task, with `id=tiflow.current().key`"
+        )
+
+    def timer(self, duration_ms: Millis) -> StepFuture:
+        return StepFuture(self._waiter, self._waiter.begin(SLEEP, "", duration_ms))
 
     def signal(self, name: str) -> StepFuture:
         return self._waiter.signal(name)
@@ -246,17 +282,29 @@ class Replay:
     def failed(self, number: int) -> bool:
         return first_failure([self.ledger.steps[number]]) is not None
 
-    # ---- what each replay would repeat
-
-    def start(self, function: Function, args: Any, kwargs: Any) -> Never:
-        raise FailedPrecondition(
-            f"a workflow cannot start {function.__name__}, because each replay would start another job; use `submit` "
-            "or `map`, or start the job in a task, with `id=tiflow.current().key`"
-        )
-
-    start_map = start
-
     # ---- the end
+
+    def continue_as_new(self, args: Any, kwargs: Any) -> Never:
+        """Wait for all calls and children here, where the function can still handle `Canceled`, and leave it."""
+        self._wait_for_steps(())
+        raise Continuing(args, kwargs)
+
+    def end_round(self, arguments: Any) -> Never:
+        """Record the arguments of the next round, which begins when this process has left."""
+        pickled, _ = workflows.dump(self.finish(arguments))
+        spec = self.ledger.next(CONTINUE)
+        if spec.number not in self.ledger.steps:
+            spec = replace(spec, needs=self._waiter.unreceived())
+            self.ledger.send(begin=(spec,), outcome=self._store.success(pickled))
+        while True:
+            self.ledger.send(awaits=ANY)
+
+    def _wait_for_steps(self, others: Iterable[int]) -> None:
+        """Wait for all calls and children. `Canceled` is raised if one of them or of the other steps is late."""
+        if self.ledger.must_raise and any(map(self.ledger.is_late, (*self._inputs, *others))):
+            self.ledger.check_canceled()
+        self.flush()
+        self._waiter.wait_for_all([number for number in self.ledger.running() if number <= self.ledger.count])
 
     def finish(self, value: Any) -> Any:
         """Wait for all steps, and return the value with the values of its futures. Raises the first exception of a
@@ -266,25 +314,27 @@ class Replay:
         if type(value) not in (type(None), bool, int, float, str, bytes):
             pickled, numbers = workflows.dump(value)  # first, because the future of a signal may begin a step
         self.ledger.check_complete("the end of the function")
-        self.flush()
-        self._waiter.wait_for_all(self.ledger.running())
+        self._wait_for_steps(numbers)
         if numbers:
             value = workflows.load(pickled, lambda number: StepFuture(self._waiter, number).result())
         read = self._waiter.was_read.union(*self._inputs.values())
         for number, step in sorted(self.ledger.steps.items()):
-            if step.spec.kind in (CALL, JOB) and number not in read and self.failed(number):
+            is_unread = step.spec.kind in (CALL, JOB) and number not in read
+            if is_unread and step.outcome and step.outcome.error and not step.outcome.is_canceled:
                 StepFuture(self._waiter, number).result()
+        if self.ledger.has_raised:
+            raise Canceled(JOB_CANCELED.error)
         return value
 
     def finish_calls(self) -> None:
         """Wait for the calls of a function that has raised an exception. Some may be there to clean up."""
         self.flush()
         running_steps = self.ledger.running()
-        # signals that have not arrived, children, and the calls that wait for either
-        canceled = {one for one, step in self.ledger.steps.items() if step.spec.kind == SIGNAL and not step.outcome}
+        # signals and timers that are open, children that are not cleaning up, and the calls that wait for them
+        canceled = {number for number, step in self.ledger.steps.items() if not step.outcome} - set(running_steps)
         for number in sorted(running_steps):
             spec = self.ledger.steps[number].spec
-            if spec.kind == JOB or not canceled.isdisjoint(spec.needs):
+            if (spec.kind == JOB and not self.ledger.cancel_order) or not canceled.isdisjoint(spec.needs):
                 canceled.add(number)
         self._waiter.wait_for_all(list(set(running_steps) - canceled))
 

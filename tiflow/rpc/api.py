@@ -232,6 +232,7 @@ class CancelJob(Request[JobInfo], frozen=True):
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+    force: bool = False  #: whether a workflow and its children end without cleaning up
 
 
 class DeleteJob(Request[None], frozen=True):

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
-from tiflow.errors import Canceled
+from tiflow.errors import CallCanceled
 from tiflow.python.future import ANSWER_S, Future, HasFuture, JobFuture, seconds_of
 from tiflow.python.runner import replay_runner
 
@@ -90,7 +90,7 @@ def gather(
     fails_early = replay_runner() is None and not return_exceptions
     with closing(_completed(ordered, timeout, progress=progress, needs_all=True)) as ended:
         for one, future in ended:
-            error = Canceled("the call was canceled") if future.cancelled() else future.exception()
+            error = CallCanceled("the call was canceled") if future.cancelled() else future.exception()
             if error is not None and fails_early:
                 raise error
             outcomes[one] = future, error

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, Unpack, overload
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
-from tiflow.python.runner import Function, replay_runner, start_in_thread, wait_ms
+from tiflow.python.runner import Function, Runner, replay_runner, start_in_thread, wait_ms
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
 from tiflow.spec.steps import check_signal_name
@@ -42,12 +42,14 @@ class Workflow(Function, Generic[P, T]):
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Start a job on the cluster, and return it. The job does not need this process.
 
+        In a workflow, this is a step that starts the job once, and the returned object has only the job's `id`.
+
         Raises:
-            FailedPrecondition: No cluster is configured or connected, or the caller is a workflow.
+            FailedPrecondition: No cluster is configured or connected.
             InvalidArgument: An option is invalid, or an argument cannot be pickled.
             AlreadyExists: Another job has the same `id`.
         """
-        runner = self._replay() or current_runner()  # a replay raises an error
+        runner = self._replay() or current_runner()
         job: Job[T] = runner.start(self, args, kwargs)
         return job
 
@@ -146,15 +148,51 @@ def sleep(duration: float | str | timedelta | datetime) -> None:
     Raises:
         InvalidArgument: The duration is invalid, or longer than ten years.
     """
+    if replay_runner() is None:
+        time.sleep(_duration_ms(duration) / 1_000)
+    else:
+        timer(duration).result()
+
+
+def timer(duration: float | str | timedelta | datetime) -> "Future[None]":
+    """In a workflow, return a future that is done when `sleep` would return. The time counts from this call.
+
+    Example::
+
+        done, _ = tiflow.wait([tiflow.signal("paid"), tiflow.timer("3d")], return_when="FIRST_COMPLETED")
+
+    Raises:
+        FailedPrecondition: The caller is not a workflow that runs on the cluster.
+    """
+    future: Future[None] = _own_replay("has timers").timer(_duration_ms(duration))
+    return future
+
+
+def continue_as_new(*args: Any, **kwargs: Any) -> Never:
+    """Run the workflow again with these arguments and without its recorded steps, so that it can loop forever.
+
+    This waits for the calls and children of the workflow, and then leaves the function as `return` does. The job
+    keeps its id and the signals that it has not received. The steps of each round have new keys.
+
+    Raises:
+        FailedPrecondition: The caller is not a workflow that runs on the cluster.
+    """
+    _own_replay("can continue as new").continue_as_new(args, kwargs)
+
+
+def _own_replay(ability: str) -> Runner:
+    runner = replay_runner()
+    if runner is None:
+        raise FailedPrecondition(f"only a workflow {ability}, and only on the cluster; run it with `start`")
+    return runner
+
+
+def _duration_ms(duration: float | str | timedelta | datetime) -> int:
     if isinstance(duration, datetime):
         if duration.tzinfo is None:
             raise InvalidArgument(f"duration = {duration}: has no time zone, and executors may differ; add one")
         duration = duration.timestamp() - time.time()
-    duration_ms, runner = wait_ms(duration, "duration"), replay_runner()
-    if runner is None:
-        time.sleep(duration_ms / 1_000)
-    else:
-        runner.sleep(duration_ms)
+    return wait_ms(duration, "duration")
 
 
 def signal(name: str) -> "Future[Any]":
@@ -167,8 +205,5 @@ def signal(name: str) -> "Future[Any]":
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
     check_signal_name(name)
-    runner = replay_runner()
-    if runner is None:
-        raise FailedPrecondition("only a workflow receives signals, and only on the cluster; run it with `start`")
-    future: Future[Any] = runner.signal(name)
+    future: Future[Any] = _own_replay("receives signals").signal(name)
     return future

@@ -57,6 +57,7 @@ DELAY_MS_MAX = 3_650 * DAY_MS
 START_AT_MS_MAX = 253_402_214_400_000  #: the last day of the year 9999, after which Python has no dates
 UNIQUE_CHARS_MAX = 256
 KEEP_WARM_MS = 600_000
+GRACE_MS = 5_000
 GRACE_MS_MAX = 3_600_000
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
@@ -366,7 +367,7 @@ class GroupSpec(Record, frozen=True):
     selectors: Annotated[tuple[Selector, ...], Length(0, SELECTORS_MAX)] = ()
     retry: RetryPolicy = RetryPolicy()
     timeout_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0  #: run time limit per attempt; 0 means unlimited
-    grace_ms: Annotated[Millis, Between(0, GRACE_MS_MAX)] = 5_000  #: time between SIGTERM and SIGKILL
+    grace_ms: Annotated[Millis, Between(0, GRACE_MS_MAX)] = GRACE_MS  #: time between SIGTERM and SIGKILL
     #: resources that each task needs while it runs: cpu in thousandths of a core, memory in bytes, others in units
     resources: dict[str, int] = {}
     placement: PlacementPolicy = PlacementPolicy()

@@ -70,7 +70,8 @@ class Options(TypedDict, total=False):
     backoff: Duration | None  #: delay before the first retry, which doubles for each further retry; 1 s by default
     backoff_max: Duration | None  #: longest delay; by default 5 minutes, or `backoff` if that is longer
     timeout: Duration | None  #: run time limit of each attempt; unlimited by default
-    grace: Duration | None  #: time between SIGTERM and SIGKILL when an attempt is stopped; 5 s by default
+    #: time between SIGTERM and SIGKILL for a stopped attempt (5 s), or for a canceled workflow to clean up (5 min)
+    grace: Duration | None
     cpu: float | str | None  #: cores that each call needs
     memory: int | str | None  #: memory that each call needs
     gpu: int | None  #: GPUs that each call needs

@@ -16,10 +16,16 @@ CALL: Final = "call"
 JOB: Final = "job"
 SLEEP: Final = "sleep"
 SIGNAL: Final = "signal"
+START: Final = "start"  #: starts a job that does not belong to the workflow
+CANCEL: Final = "cancel"  #: cancels the step in `needs`
+CANCELED: Final = "canceled"  #: the position at which `Canceled` was raised in the function
+#: `continue_as_new`, whose outcome has the new arguments. This step ends one round, and becomes step 1 of the next
+CONTINUE: Final = "continue"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
 
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
+FORCE: Final = "force"  #: the name of a CANCEL that also stops a running call
 # The next five are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
@@ -30,6 +36,7 @@ BEGIN_MAX = 1_000  #: steps in one request
 REQUEST_BYTES_MAX = 2 << 20
 LINGER_MS_MIN = 50  #: for workflows whose replay is short
 LINGER_MS_MAX = 2_000
+GRACE = "5m"  #: the default time that a canceled workflow has for cleaning up
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
 Amount: TypeAlias = Annotated[int, Meta(ge=-(1 << 50), le=1 << 50)]
@@ -46,24 +53,39 @@ class StepSpec(Record, frozen=True):
     """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
 
     number: Number
-    kind: Annotated[str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{END})$")]
+    kind: Annotated[
+        str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{START}|{CANCEL}|{CANCELED}|{CONTINUE}|{END})$")
+    ]
     name: Name = ""  #: of the task, the job or the signal
     digest: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: of the arguments
     line: Name = ""  #: FILE:LINE of the function that has begun it
-    #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
+    #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all.
+    #: Of CONTINUE: the steps whose signals the function has not received
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
+    round: Annotated[int, Meta(ge=0, le=1 << 50)] = 0  #: how often the job had continued as new before this step
 
     @property
     def path(self) -> str:
         """What its key depends on. After a restore, the function may wait more or less often before it comes to this
         step, or take another branch, so `number` would be wrong."""
-        return f"{self.kind}/{self.name}/{self.ordinal}"
+        path = f"{self.kind}/{self.name}/{self.ordinal}"
+        if self.round:
+            path = f"{self.round}/{path}"
+        return path
 
     @property
     def is_timeout(self) -> bool:
         return (self.kind, self.name) == (SLEEP, TIMEOUT)
+
+    @property
+    def begins_round(self) -> bool:
+        return self.kind == CONTINUE and bool(self.name)
+
+    def for_next_round(self) -> "StepSpec":
+        """Return the first step of the round that follows this CONTINUE."""
+        return StepSpec(1, CONTINUE, f"round {self.round + 2}", round=self.round + 1)
 
     @property
     def is_full(self) -> bool:
@@ -82,6 +104,15 @@ class Outcome(Record, frozen=True):
     @classmethod
     def of_error(cls, error: str) -> "Outcome":
         return cls(error=error[:ERROR_CHARS_MAX])
+
+    @property
+    def is_canceled(self) -> bool:
+        return self in (FUTURE_CANCELED, JOB_CANCELED)
+
+
+# The outcomes of steps that were canceled, which are a part of the format.
+FUTURE_CANCELED: Final = Outcome(error="the step was canceled")
+JOB_CANCELED: Final = Outcome(error="the workflow was canceled")
 
 
 class Step(Record, frozen=True):
@@ -161,6 +192,7 @@ class StepReply(Record, frozen=True):
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the job master, until the step is recorded
     losses: int = 0  #: for the job master: how often it was lost with its executor since its last step began
+    cancel_order: int = 0  #: see `Job.cancel_order`
 
 
 class StepPage(Record, frozen=True):

@@ -16,7 +16,9 @@ class StepInfo(Struct, frozen=True):
     """A step of a workflow. A call that runs in the process of the job is recorded when it has ended."""
 
     number: int  #: counts from 1, in the order in which the function has begun the steps
-    kind: str  #: call, job, sleep, signal, or end for the outcome of the function itself
+    #: call, job, start, sleep, signal, cancel (of a future), canceled (where `Canceled` was raised), continue (as
+    #: new), or end for the outcome of the function itself
+    kind: str
     name: str  #: of the task, the job or the signal; "" for other steps
     state: str  #: waiting, running, succeeded, failed or canceled
     line: str  #: FILE:LINE at which the function has begun it
@@ -52,6 +54,8 @@ def _step_info(step: Step, page: StepPage) -> StepInfo:
     data, error = (outcome.data, outcome.error) if outcome else (b"", "")
     if outcome is None:
         state, attempt = page.states[spec.number]
+    elif outcome.is_canceled:
+        state, attempt = "canceled", step.attempt
     else:
         state, attempt = "succeeded" if not error else "failed", step.attempt
     return StepInfo(

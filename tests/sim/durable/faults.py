@@ -96,7 +96,7 @@ class Faults:
     def cancel(self) -> None:
         for job in self._job(is_root=True) if self._rng.random() < 0.7 else self._job():
             self._world.model.jobs[job.uid].was_canceled = True
-            self._world.apply(c.CancelJob(job.id))
+            self._world.apply(c.CancelJob(job.id, force=self._rng.random() < 0.3))
 
     def retry(self, uid: int = 0) -> None:
         """As in `Service.retry_job`."""

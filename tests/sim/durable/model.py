@@ -16,10 +16,22 @@ from tiflow.python.running import CurrentAttempt
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.spec.model import MASTER_GROUP, Blob
-from tiflow.spec.steps import CALL, END, JOB, TIMEOUT, Step, StepReply, StepRequest
+from tiflow.spec.steps import (
+    CALL,
+    CANCELED,
+    CONTINUE,
+    END,
+    FUTURE_CANCELED,
+    JOB,
+    JOB_CANCELED,
+    TIMEOUT,
+    Step,
+    StepReply,
+    StepRequest,
+)
 
 #: parts of the errors with which tasks may fail
-_EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError")
+_EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError", "CallCanceled")
 
 
 class KnownJob(Struct):
@@ -32,6 +44,10 @@ class KnownJob(Struct):
     was_canceled: bool = False  #: by a user
     known_at_end: int = 0  #: the last `Step.order` that the function can have seen before it has ended
     identity: str = ""  #: of a submitted job: the cluster and the request, as the clients know them
+    round: int = 0
+    received: list[str] = []  #: the names of the signals that earlier rounds have received
+    received_at_end: list[str] = []  #: the same, once this round has ended
+    values: set[tuple[int, ...]] = set()  #: those that earlier rounds have recorded, which started jobs may outlive
 
     def copy(self) -> "KnownJob":
         job = KnownJob(*map(copy, astuple(self)))
@@ -74,13 +90,16 @@ class Model:
             step.step,
             self._state().placements.get(process.placement.id),
         )
+        if process.round != job.round:  # its executor was lost
+            job = KnownJob()
         step = step._replace(attempt=process.placement.attempt)  # the state knows an attempt by this number
         self.require((number, step.attempt) not in job.effects, "two effects in one attempt", process, step)
         self.counts["effects after a loss"] += name in self._keys and number not in job.attempts
         self.require(self._effects.setdefault(step.key, name) == name, "two effects have one key", step, name)
         self.require(self._keys.setdefault(name, step.key) == step.key, "an effect has two keys", step, name)
         if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
-            self.require(number not in job.ended, "a recorded step runs again", process, step)
+            is_stopping = number in job.ended and job.ended[number].outcome == FUTURE_CANCELED and placement.revoked
+            self.require(number not in job.ended or is_stopping, "a recorded step runs again", process, step)
             self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
             self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)
         self._fences[name] = max(step.fence, self._fences.get(name, 0))
@@ -96,6 +115,8 @@ class Model:
 
     def check_value(self, process: Process, value: tuple[Any, ...]) -> None:
         job, number = self.jobs[value[0]], value[1]
+        if value[:4] in job.values:
+            return
         recorded = job.effects.get((number, job.ended[number].attempt)) if number in job.ended else None
         self.require(value[:4] == recorded, "a value is not the recorded one", process, value[:4], recorded)
 
@@ -107,6 +128,20 @@ class Model:
         before = process.history[process.position]
         self.require(what == before, "a replay sees something else", process, before, what)
         process.position += 1
+
+    def check_canceled(self, process: Process, error: BaseException) -> None:
+        """`Canceled` passes through a block of the program."""
+        if process.canceled is None:
+            process.canceled = error
+            self.check_seen(process, "Canceled")
+            state = self._state()
+            if process.placement.id in state.placements:
+                steps = state.steps.of(process.uid).steps.values()
+                at = [step.spec.number for step in steps if step.spec.kind == CANCELED]
+                self.require(len(at) == 1, "Canceled has no single recorded position", process, at)
+                running = [step for step in steps if step.group and not step.outcome and [step.spec.number] < at]
+                self.require(not running, "a workflow cleans up while its calls run", running)
+        self.require(process.canceled is error, "Canceled is raised twice", process)
 
     def check_signal(self, process: Process, name: str, value: int) -> None:
         sent, at = self.jobs[process.uid].signals.get(name, []), process.signals.count(name)
@@ -123,6 +158,8 @@ class Model:
         request, job = msgpack.decode(data, type=StepRequest), self.jobs[process.uid]
         self.require(not (process.has_strayed and request.begin), "a replay that differs begins a step", process)
         self.counts["calls moved to a task"] += request.has_failed
+        if request.begin and request.begin[0].kind == CONTINUE and process.placement.id in self._state().placements:
+            job.received_at_end = process.signals
         if request.begin and request.begin[0].kind == END:
             job.known_at_end = max(job.known_at_end, request.after)
 
@@ -148,6 +185,9 @@ class Model:
     def check_state(self, state: State) -> None:
         for uid, job_id in state.job_ids.items():
             known, steps = self.jobs[uid], state.steps.of(uid).steps
+            if 1 in steps and steps[1].spec.round > known.round:
+                self._begin_round(state, uid)
+            self._check_cancel(state, state.jobs[job_id])
             for number, step in known.ended.items():
                 self.require(steps.get(number) == step, "a recorded step has changed", step, steps.get(number))
             for number, step in steps.items():
@@ -157,6 +197,30 @@ class Model:
             if state.groups[uid, MASTER_GROUP].awaits:
                 self.require(MASTER_GROUP not in state.waiting.get(uid, ()), "a suspended job is queued", job_id)
 
+    def _begin_round(self, state: State, uid: int) -> None:
+        known, steps = self.jobs[uid], state.steps.of(uid).steps
+        self.require(len(steps) == len(state.group_names[uid]) == 1, "a new round has old steps or groups", steps)
+        self.require(uid not in state.of_job, "a new round has old tasks", uid)
+        known.values |= set(known.effects.values())
+        known.ended, known.history, known.effects, known.attempts = {}, [], {}, {}
+        known.round, known.received, known.strays = known.round + 1, known.received_at_end, False
+        self.counts["rounds"] += 1
+
+    def _check_cancel(self, state: State, job: Job) -> None:
+        if not job.cancel_order:
+            return
+        steps = state.steps.of(job.uid).steps.values()
+        has_raised = any(step.spec.kind == CANCELED for step in steps)
+        self.require(not (job.failure or (has_raised and job.done)), "a canceled job ends otherwise", job.id)
+        self.require(job.closed or job.deadline_at_ms, "a canceled job has unlimited time", job.id)
+        if not (has_raised or job.closed):
+            begun = [step for step in steps if step.group and not step.outcome and step.order >= job.cancel_order]
+            self.require(not begun, "a call begins between the cancel and Canceled", begun)
+        for step in steps:
+            child = state.job_of(step.child_uid)
+            if child and step.order < job.cancel_order:
+                self.require(child.closed or child.cancel_order, "a child is not canceled", child.id)
+
     def _check_new(self, state: State, job: Job, step: Step) -> None:
         known, spec, outcome = self.jobs[job.uid], step.spec, step.outcome
         self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
@@ -164,7 +228,7 @@ class Model:
             self.require(self.jobs[step.child_uid].was_canceled, "a step fails that no user has canceled", step)
         unclaimed = [one.id for one in state.jobs.values() if one.restore_note and one.id in outcome.error]
         self.require(not unclaimed, "a child is not adopted after a rebuild", step)
-        if spec.wait_ms and not outcome.data:
+        if spec.wait_ms and not outcome.error:
             self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
         if spec.kind == CALL and not outcome.error:
             value = calls.decode(self._blobs.get(outcome.data, outcome.data))
@@ -186,10 +250,11 @@ class Model:
                 )
                 del known.ended[number]
             elif number in gone:
-                self.require(has_raised and step.outcome.error, "a retry repeats this", step)
+                was_stopped = step.outcome == JOB_CANCELED
+                self.require(was_stopped or (has_raised and step.outcome.error), "a retry repeats this", step)
                 self.counts["failures repeated"] += step.spec.kind != END
                 del known.ended[number]
-            elif step.outcome.error and step.spec.kind in (CALL, JOB):
+            elif step.outcome.error and not step.outcome.is_canceled and step.spec.kind in (CALL, JOB):
                 causes = [one for one in step.spec.needs if one in gone and gone[one].outcome == step.outcome]
                 self.require(not (causes and step.outcome.data), "a failure stays, but not its cause", step, causes)
                 is_unseen = has_raised and step.order > known.known_at_end

@@ -43,7 +43,9 @@ class Process:
         job = model.jobs[self.uid]
         self.strays, self.history = job.strays, job.history
         self.position = 0  #: in `history`
-        self.signals: list[str] = []
+        self.signals = list(job.received)  #: the names of the signals that the function has received in all rounds
+        self.round = job.round
+        self.canceled: BaseException | None = None
         self._calls, self._spec, self._call_id, self._reply = calls, spec, 0, b""
         self._current: running.CurrentAttempt | None = None
         self._step = 0

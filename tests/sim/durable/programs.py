@@ -12,7 +12,7 @@ from zlib import crc32
 
 import tiflow
 from tests.sim.durable.process import Process
-from tiflow.errors import TaskFailed
+from tiflow.errors import CallCanceled, TaskFailed
 
 SIGNALS = ("a", "b")
 STRAYS = ("arguments", "task", "sleep", "return", "raise")
@@ -32,7 +32,13 @@ _WEIGHTS = {
     "forward": 0.5,
     "attempt": 3,
     "fail": 0.3,
+    "timer": 0.7,
+    "cancel": 1.5,
+    "start": 0.5,
+    "guard": 2,
+    "renew": 1,
 }
+_WITH_BLOCKS = ("child", "attempt", "as_completed", "start", "guard", "renew")
 _OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"concurrency": 2}, {"timeout": 600})
 _SIZES = (0,) * 12 + (300, 300, 70_000)  #: a result of a task, an outcome in the log, a blob
 
@@ -41,7 +47,7 @@ class Failure(Exception):
     """What steps and programs raise."""
 
 
-CAUGHT = (Failure, TaskFailed, TimeoutError)
+CAUGHT = (Failure, TaskFailed, TimeoutError, CallCanceled)
 
 
 def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
@@ -64,11 +70,16 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
             "signal": lambda: [rng.choice(SIGNALS), timeout],
             "race": lambda: [rng.choices(SIGNALS, k=rng.randint(1, 3)), picks, timeout, rng.random() < 0.3],
             "forward": lambda: [rng.choice(SIGNALS)],
+            "timer": lambda: [rng.choice((0.01, 5))],
+            "cancel": lambda: [rng.randrange(2), rng.random() < 0.5],
+            "start": lambda: [next(blocks)],
+            "guard": lambda: [next(blocks), next(blocks), rng.random() < 0.7],
+            "renew": lambda: [next(blocks) + next(blocks)],
             "attempt": lambda: [*blocks, rng.random() < 0.3],
         }
         return [name, *arguments.get(name, list)()]
 
-    names = [name for name in _WEIGHTS if depth or name not in ("child", "attempt", "as_completed")]
+    names = [name for name in _WEIGHTS if depth or name not in _WITH_BLOCKS]
     return [operation(name) for name in rng.choices(names, [_WEIGHTS[name] for name in names], k=length)]
 
 
@@ -113,6 +124,7 @@ class _Return(Exception):
 class _Run:
     def __init__(self, name: str) -> None:
         self.seen = 0
+        self._name = name
         self._effects = (f"{name}/effect {number}" for number in itertools.count())
         self._children = (f"{name}/child {number}" for number in itertools.count())
         self._process, self._futures = Process.current, list[Any]()
@@ -128,7 +140,12 @@ class _Run:
     def block(self, program: list[Any]) -> None:
         for name, *arguments in program:
             self._process.check_alive()
-            getattr(self, name)(*arguments)
+            try:
+                getattr(self, name)(*arguments)
+            except tiflow.Canceled as error:
+                if not isinstance(error, Exception):
+                    self._process.model.check_canceled(self._process, error)
+                raise
 
     def _pick(self, picks: list[int]) -> list[Any]:
         return [self._futures[-1 - pick % len(self._futures)] for pick in picks if self._futures]
@@ -208,6 +225,28 @@ class _Run:
                 raise
         finally:
             self.block(cleanup)
+
+    def timer(self, duration_s: float) -> None:
+        self._futures.append(tiflow.timer(duration_s))
+
+    def cancel(self, pick: int, force: bool) -> None:
+        for future in self._pick([pick]):
+            self.see([future.cancel(force), future.cancelled()])
+
+    def start(self, program: list[Any]) -> None:
+        self.see(interpret.start(program, next(self._children)).id)
+
+    def guard(self, body: list[Any], undo: list[Any], raises_again: bool) -> None:
+        try:
+            self.block(body)
+        except tiflow.Canceled as error:
+            self.see(repr(error))
+            self.block(undo)
+            if raises_again:
+                raise
+
+    def renew(self, program: list[Any]) -> None:
+        tiflow.continue_as_new(program, f"{self._name}/next")
 
     def fail(self) -> None:
         raise Failure(self.seen)

@@ -22,6 +22,7 @@ from tiflow.config.master import MasterConfig
 from tiflow.errors import Internal
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.master.leader.blocked_tasks import Waits
+from tiflow.master.leader.dispatch import interruption
 from tiflow.master.leader.steps import StepRequests
 from tiflow.master.leader.watchers import Watchers
 from tiflow.python import calls
@@ -227,6 +228,9 @@ class World:
         if places := first_places(self.state, job, groups, self._targets()):
             self.loop.call_soon(self.proposed.append, (c.PlaceTasks(places, first_id=self._first_id), None))
 
+    async def revoke_tasks(self, uid: int, group: str) -> None:
+        """As in `Placer`; `_must_stop` finds these tasks."""
+
     def _look_for_work(self) -> None:
         state, self._checked = self.state, (self.state.revision, self.now_ms)
         targets = self._targets()
@@ -271,6 +275,9 @@ class World:
     def _must_stop(self, process: Process) -> bool:
         placement, state = process.placement, self.state
         if placement.id not in state.placements or state.jobs[placement.job_id].closed:
+            return True
+        is_revoked = state.placements[placement.id].revoked >> (process.index - placement.start) & 1
+        if is_revoked or interruption(state.jobs[placement.job_id], placement):
             return True
         return bool(state.drains) and placement.id in recalled(state, self.now_ms).get(placement.executor, ())
 

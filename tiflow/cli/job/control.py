@@ -23,6 +23,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, T
 from tiflow.views.records import JobInfo
 
 CANCEL = Action("cancel", ("waiting", "running", "pausing", "paused"))
+FORCED_CANCEL = Action("cancel", (*CANCEL.states, "canceling"))
 PAUSE = Action("pause", ("waiting", "running"))
 RESUME = Action("resume", ("pausing", "paused"))
 RETRY = Action("retry", ("failed", "canceled"), default_states=("failed",))
@@ -34,12 +35,16 @@ reason_option = click.option("--reason", default="", help="Text for the history 
 @command()
 @selection_options
 @reason_option
-def cancel(reason: str, **options: Any) -> int:
+@click.option("--force", is_flag=True, help="Do not let workflows clean up, and stop those that are cleaning up.")
+def cancel(reason: str, force: bool, **options: Any) -> int:
     """Cancel jobs. Running tasks get SIGTERM, and SIGKILL after their grace period.
+
+    tiflow.Canceled is then raised inside a workflow, whose `except` and `finally` blocks can take further steps.
 
     \b
     Examples:
       tiflow job cancel nightly train-9 --reason "wrong input"
+      tiflow job cancel order-7 --force
       tiflow job cancel --all --project research --state paused
       tiflow job list --search test- -q | tiflow job cancel -
     """
@@ -49,7 +54,8 @@ def cancel(reason: str, **options: Any) -> int:
             return f"job {job.id} had already {job.state}, so nothing has changed"
         return _state(job)
 
-    return select(CANCEL, **options).apply(lambda job: job.cancel(reason=reason), outcome)
+    action = FORCED_CANCEL if force else CANCEL
+    return select(action, **options).apply(lambda job: job.cancel(reason=reason, force=force), outcome)
 
 
 @command()

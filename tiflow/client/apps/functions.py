@@ -20,6 +20,7 @@ from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.job_file import with_job_options
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, Python
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, START, check_options, with_call_options
+from tiflow.spec.steps import GRACE
 
 _DEPLOYED_TASK = START._replace(name="a deployed task", options=START.options | frozenset(SCHEDULE_KINDS))
 #: the options that a deployed function cannot have, and what to do instead
@@ -57,6 +58,7 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     deployed = f"{settings.name}/{name}"
     work = Python(deployed, durable=function.is_workflow, deployed=deployed)  # `concurrency` is named after it
     if function.is_workflow:
+        given.setdefault("grace", GRACE)
         group = GroupSpec(MASTER_GROUP, work, items=items_encode([Arguments()]))
     else:
         group = GroupSpec("main", work, items=items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([[], {}]))]))

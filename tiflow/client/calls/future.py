@@ -15,7 +15,7 @@ from tiflow.client.display import notebook
 from tiflow.client.outcomes import Outcome
 from tiflow.client.shipping.refs import InputFuture, Ref
 from tiflow.client.threads import WAIT_S_MAX
-from tiflow.errors import Canceled, TaskFailed, escape
+from tiflow.errors import CallCanceled, TaskFailed, escape
 from tiflow.python import calls
 from tiflow.python.future import seconds_of
 from tiflow.spec.failures import describe
@@ -126,7 +126,7 @@ class CallFuture(InputFuture):
         try:
             error = super().exception(0)
         except CancelledError:
-            raise Canceled(f"the call of {self.function_name} was canceled") from None
+            raise CallCanceled(f"the call of {self.function_name} was canceled") from None
         if error is not None and (unread := vars(self).pop("_unread", None)) is not None:
             self.queue.unread.remove(unread)
         return error

@@ -12,7 +12,7 @@ from msgspec import Struct
 from tiflow.client.calls.templates import Template
 from tiflow.client.shipping.refs import Packed, Packer
 from tiflow.client.threads import Threads
-from tiflow.errors import Canceled
+from tiflow.errors import CallCanceled
 from tiflow.spec.model import Blob
 
 BATCH_MAX = 1_000
@@ -88,7 +88,7 @@ def _error_of(step: Any, call: Call) -> BaseException | None:
     """The error of an input is not raised here, because each call of a chain would add frames to it."""
     for future in (future for one in call.packed for future in one.waits_for() if future.done()):
         if future.cancelled():
-            return Canceled("a future among the arguments was canceled")
+            return CallCanceled("a future among the arguments was canceled")
         if (error := future.exception()) is not None:
             return error
     try:

@@ -25,7 +25,7 @@ from tiflow.client.fetch import Fetcher, Kept
 from tiflow.client.outcomes import Outcome, OutcomeReader
 from tiflow.client.shipping.refs import Attachments, Ref, of_outcome
 from tiflow.client.submission import usable_slots
-from tiflow.errors import Canceled, FailedPrecondition, Rejected, ResourceExhausted, TiflowError, Unavailable
+from tiflow.errors import CallCanceled, FailedPrecondition, Rejected, ResourceExhausted, TiflowError, Unavailable
 from tiflow.python.encoding import call_item
 from tiflow.python.pickling import pickler
 from tiflow.rpc import api
@@ -232,7 +232,7 @@ class CallsJob:
                             self._queue.finish(sent[name, index], None)
         except TiflowError as error:  # no outcome would follow if the leader has canceled them
             for future in futures:
-                self._queue.finish(future, Canceled(f"the call is stopped, but may have started: {error}"))
+                self._queue.finish(future, CallCanceled(f"the call is stopped, but may have started: {error}"))
             with self._lock:
                 self._to_cancel.update(sent)
                 self._link.wake()
@@ -289,7 +289,7 @@ class CallsJob:
         if self.is_aborted:
             if self.uid:
                 self._link.call(api.CancelJob(id=self.id, uid=self.uid))
-            self._link.end(self, Canceled(f"job {self.id} was canceled"))
+            self._link.end(self, CallCanceled(f"job {self.id} was canceled"))
             return
         if not self.uid:
             self._create()
@@ -498,7 +498,7 @@ class CallsJob:
     def _error_of_end(self, state: str, reason: str) -> Exception:
         if reason:
             return FailedPrecondition(f"job {self.id} has failed: {reason}")
-        return Canceled(f"job {self.id} is {state}")
+        return CallCanceled(f"job {self.id} is {state}")
 
     def _mark_placed(self, name: str, cursor: int) -> None:
         with self._lock:

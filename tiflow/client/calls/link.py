@@ -16,7 +16,7 @@ from tiflow.client.calls.output import ShownOutput
 from tiflow.client.connection import Connection
 from tiflow.client.outcomes import FETCH_THREADS
 from tiflow.client.threads import Threads
-from tiflow.errors import Canceled, OutcomeUnknown, Unavailable
+from tiflow.errors import CallCanceled, OutcomeUnknown, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import Stop
@@ -112,7 +112,7 @@ class Link:
             self.wake_all()
         self._watch.set()
         self.output.stop(read_rest=False)
-        self._end_all(Canceled("the calls were canceled"))
+        self._end_all(CallCanceled("the calls were canceled"))
 
     def _end_all(self, error: BaseException, is_affected: Callable[[Any], object] = bool) -> None:
         with self.lock:

@@ -31,7 +31,7 @@ from tiflow.exec.worker.functions import Batch, Functions
 from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_ulimits, resident_bytes
 from tiflow.exec.worker.sent_directory import SentDirectory
 from tiflow.exec.worker.streams import Streams
-from tiflow.python import running
+from tiflow.python import handlers, running
 from tiflow.python.exiting import exit_code, exit_process
 from tiflow.python.raised import CallFailed, Raised, user_traceback
 from tiflow.spec.failures import CannotRun, cut, is_retried
@@ -297,7 +297,7 @@ class Worker:
             self._left = End(None, run_us, error, final=is_failed, stopped=not is_failed, leaves=not is_failed)
         self.is_leaving = True
         self._leaves += 1
-        if self.stopped or self._leaves > LEAVES_MAX:
+        if self.stopped or self._leaves > LEAVES_MAX or handlers.would_run():
             self._exit_after_leaving()
         if self._leaving is None:
             self._leaving = threading.Timer(UNWIND_S_MAX, self._exit_after_leaving)

@@ -280,7 +280,7 @@ class JobService:
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid)
-        return await self._order(CancelJob(request.id, uid, by=caller.name, reason=request.reason))
+        return await self._order(CancelJob(request.id, uid, caller.name, request.reason, force=request.force))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid)

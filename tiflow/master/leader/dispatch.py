@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
-from tiflow.framework.port import DRAINED, PAUSED, UPDATED
+from tiflow.framework.port import CANCELED, DRAINED, PAUSED, UPDATED
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.job_faults import JobFaults
@@ -26,11 +26,11 @@ from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.duties import recalled
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import Deleted, Group, Job, Placement, group_spec
+from tiflow.sched.state.model import Deleted, Group, Job, JobState, Placement, group_spec
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.deployed.calls import OUTDATED, app_key, version_of
-from tiflow.spec.model import MASTER_GROUP, Attachment, GroupSpec, Python
+from tiflow.spec.model import GRACE_MS, MASTER_GROUP, Attachment, GroupSpec, Python
 
 DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
@@ -197,9 +197,10 @@ class Dispatcher:
                     self._send_revoke(placement.executor, placements=[placement.id], reason=OUTDATED)
 
     def _interrupt_members(self) -> None:
-        """Stop the members of paused jobs and outdated job masters, which do not end by themselves."""
+        """Stop the members of paused jobs, outdated job masters, and the earlier tasks of canceled workflows."""
         state, interrupted = self._machine.state, set()
-        for uid in state.framework:
+        canceling = state.of_job.keys() & state.summary.uids.get(JobState.CANCELING, ())
+        for uid in (*state.framework, *sorted(canceling - state.closing.keys())):
             job = state.jobs[state.job_ids[uid]]
             if not (job.paused or job.outdated_below):
                 continue
@@ -256,7 +257,9 @@ def predates_restore(state: State, placement: Placement) -> bool:
 
 
 def interruption(job: Job, placement: Placement) -> str:
-    """Return why a member of a framework job must stop and continue in another attempt; "": it need not."""
+    """Return why a member of a framework job or a task of a workflow must stop; "": it need not."""
+    if job.cancel_order and placement.id < job.outdated_below:
+        return CANCELED
     if job.paused and job.spec.framework:
         return PAUSED
     return UPDATED if placement.id < job.outdated_below and placement.group == MASTER_GROUP else ""
@@ -274,6 +277,8 @@ def assignment(
         spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)
     if group.steps:
         spec = _with_code_and_inputs(state, job, group, placement)
+    elif job.spec.durable:  # its `grace` is for cleaning up; the steps in its process have the default of tasks
+        spec = replace(spec, grace_ms=min(spec.grace_ms, GRACE_MS))
     if spec.attachments:
         needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
         spec = replace(spec, attachments=needed)

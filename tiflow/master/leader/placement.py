@@ -185,6 +185,11 @@ class Placer:
         async with self._lock:
             self._dispatcher.revoke(self._proposer.now_ms())
 
+    async def revoke_tasks(self, uid: int, group: str) -> None:
+        """Tell executors which tasks of a group were revoked, after they have received these tasks."""
+        async with self._lock:
+            self._dispatcher.revoke_tasks(uid, group)
+
     async def _plan_or_fail_jobs(self, now_ms: int) -> PlaceTasks:
         """Return a plan. If planning raises an exception, fail the jobs that cause it and return an empty plan."""
         began_s = monotonic()

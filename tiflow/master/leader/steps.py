@@ -41,7 +41,17 @@ from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, JobSpec
-from tiflow.spec.steps import END, LINGER_MS_MIN, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec
+from tiflow.spec.steps import (
+    CANCEL,
+    END,
+    LINGER_MS_MIN,
+    NAME_CHARS_MAX,
+    Step,
+    StepPage,
+    StepReply,
+    StepRequest,
+    StepSpec,
+)
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
 NO_SPACE_PAUSE_S = 1.0
@@ -148,12 +158,16 @@ class StepRequests:
         job = state.job_of(uid)
         if job is None or placement.id not in state.placements or job.closed:
             return _EXIT
+        if placement.id < job.outdated_below:
+            return _EXIT  # only a new replay can find the position at which `Canceled` is raised
         if job.paused or session.draining or session.name in state.drains:
             return _EXIT  # between two steps, nothing is interrupted
         has_returned = request.begin and request.begin[0].kind == END  # the end of the job frees its memory
         if not has_returned and memory_exhausted(state, job.spec.project):
             return _EXIT  # it is placed again when there is room
         reply, crash = _page(state.steps.of(uid).after(request.after)), state.groups[uid, MASTER_GROUP].crash
+        if job.cancel_order:
+            reply = replace(reply, cancel_order=job.cancel_order)
         if losses := len(state.placements[placement.id].lost_on):
             reply = replace(reply, losses=losses)
         if crash is None or crash.step in state.steps.of(uid).steps:
@@ -172,11 +186,19 @@ class StepRequests:
             self._place_tasks(placement.uid, command)
             await propose(command)
         self._waits.end_stall(placement.id, index)
+        if request.begin and request.begin[0].kind == CANCEL:
+            await self._revoke(placement.uid, request.begin[0])
         state = self._machine.state
         has_timer = request.begin and request.begin[0].wait_ms
         if state.queued_groups(placement.uid) or request.child or has_timer or state.closing:
             self._term.wake()
         return not is_suspended
+
+    async def _revoke(self, uid: int, cancel: StepSpec) -> None:
+        """Tell the executors to stop the task or the child of a canceled future."""
+        self._term.wake()
+        for step in filter(None, map(self._machine.state.steps.of(uid).steps.get, cancel.needs)):
+            await self._placer.revoke_tasks(uid, step.group)
 
     def _place_tasks(self, uid: int, command: RecordSteps) -> None:
         """Place the tasks of new steps, unless they may have to wait for a backoff or for other steps."""
@@ -214,7 +236,8 @@ class StepRequests:
 
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
         """A child has the code of its parent."""
-        child = named_child(self._machine.state, child, parent)
+        if child.call is not None:
+            child = named_child(self._machine.state, child, parent)
         version = {key: value for key, value in parent.labels.items() if key == "version"}
         return with_retry_policy(replace(child, labels=version | child.labels), DEFAULT_RETRY)
 

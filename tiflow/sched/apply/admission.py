@@ -80,7 +80,7 @@ from tiflow.spec.model import (
 from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
 from tiflow.spec.rules import Length, check_fields, check_id
-from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
+from tiflow.spec.steps import CALL, CANCEL, CANCELED, CONTINUE, END, JOB, SIGNAL, SLEEP, START
 from tiflow.spec.validate import (
     check_group,
     check_job,
@@ -261,7 +261,14 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
         return RecordSteps(command.placement)  # `apply` ignores it
     project, kinds = state.jobs[placement.job_id].spec.project, {spec.kind for spec in begin}
     parts = [part for part in (command.outcome, group, child) if part is not None]
-    allowed = {CALL} if group else {JOB} if child else {CALL, JOB, END} if command.outcome else {SLEEP, SIGNAL}
+    if group:
+        allowed = {CALL}
+    elif child:
+        allowed = {JOB, START}
+    elif command.outcome:
+        allowed = {CALL, JOB, START, CANCELED, CONTINUE, END}
+    else:
+        allowed = {SLEEP, SIGNAL, CANCEL}
     if (
         len(parts) > 1
         or not kinds <= allowed
@@ -269,7 +276,7 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
         or (len(begin) != group.count if group else len(begin) > 1)
         or (command.has_failed and len(begin) != 1)
         or any(spec.wait_ms is not None for spec in begin if spec.kind != SLEEP)
-        or any(spec.needs and not (group or command.outcome) for spec in begin)
+        or any(len(spec.needs) != int(spec.kind == CANCEL) for spec in begin if not (group or command.outcome))
     ):
         raise InvalidField("begin", "does not match the other fields; use the same release of tiflow everywhere")
     if group is not None:
@@ -279,9 +286,12 @@ def _record_steps(state: Tables, command: RecordSteps) -> RecordSteps:
             secrets_of(state, project, group.secrets.values())
         return replace(command, spec_bytes=_check_added(group))
     if child is not None:
-        if not child.durable:
-            raise InvalidField("child", "must be a workflow")
-        check_starts_at_once(child, "a child workflow", "remove it")
+        if kinds != {START}:
+            if not child.durable:
+                raise InvalidField("child", "must be a workflow")
+            check_starts_at_once(child, "a child workflow", "remove it")
+        elif not (child.durable or child.is_call):
+            raise InvalidField("child", "must be a workflow or a call")
         _check_secrets(state, replace(child, project=project))
         return replace(command, spec_bytes=_check_new(child))
     return command

@@ -213,20 +213,41 @@ def release_jobs(draft: Draft, command: ReleaseJobs) -> None:
 def cancel_job(draft: Draft, command: CancelJob) -> None:
     """Cancel waiting tasks now. Running tasks end when their executor reports it, or is lost."""
     if not command.if_orphan or command.uid in draft.state.orphans:  # else its parent was retried meanwhile
-        cancel(draft, find_job(draft.state, command.job_id, command.uid), command.reason)
+        cancel(draft, find_job(draft.state, command.job_id, command.uid), command.reason, force=command.force)
 
 
-def cancel(draft: Draft, job: Job, reason: str = "") -> None:
-    """Cancel a job. No effect if it has ended or is closed."""
-    if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
-        draft.add_event(job.uid, JobEvent("canceling", reason))
-        close_job(draft, replace(job, cancel_requested=True))
+def cancel(draft: Draft, job: Job, reason: str = "", *, force: bool = False) -> None:
+    """Cancel a job, and the children of a workflow. No effect on jobs that have ended or are closed.
+
+    Without `force`, a workflow that has started stays open to clean up, and `settle` stops its steps.
+    """
+    state, jobs = draft.state, [job]
+    for one in jobs:  # it grows
+        if one.closed or job_state(one, state.groups_of(one)) in JOB_TERMINAL or (one.cancel_order and not force):
+            continue
+        draft.add_event(one.uid, JobEvent("canceling", reason))
+        reason = "its parent was canceled"
+        steps = state.steps.of(one.uid)
+        jobs += filter(None, (state.job_of(step.child_uid) for step in steps.open_steps()))
+        if force or not (one.spec.durable and one.started_at_ms):
+            close_job(draft, replace(one, cancel_requested=True))
+            continue
+        draft.jobs[one.id] = replace(
+            one,
+            cancel_order=steps.order + 1,
+            outdated_below=state.next_placement,
+            paused=False,
+            restore_note="",
+            deadline_at_ms=state.now_ms + max(1, one.spec.groups[0].grace_ms),
+            queue_deadline_at_ms=0,
+        )
+        draft.touched[one.uid] = None
 
 
 def pause_job(draft: Draft, command: PauseJob) -> None:
     """Place no more tasks. Tasks that are placed, even if they have not started, run to their end."""
     job = find_job(draft.state, command.job_id, command.uid)
-    if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
+    if not (job.closed or job.cancel_order) and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
         _set_paused(draft, job, command.reason, paused=True)
 
 
@@ -243,6 +264,8 @@ def expire_job(draft: Draft, command: ExpireJob) -> str:
         return ""
     if 0 < job.deadline_at_ms <= now_ms:
         failure = f"timed out after {job.spec.job_timeout_ms} ms (deadline)"
+        if job.cancel_order:
+            failure = f"timed out after {job.spec.groups[0].grace_ms} ms (grace)"
     elif 0 < job.queue_deadline_at_ms <= now_ms:
         failure = f"timed out after {job.spec.queue_timeout_ms} ms without a placed task (expires)"
     else:
@@ -371,6 +394,10 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
 
 def close_job(draft: Draft, job: Job) -> None:
     """Close a job that was canceled, has failed, or is done: cancel its waiting tasks. Running tasks end later."""
+    if job.cancel_order and job.failure:  # a canceled workflow ends as canceled, whatever goes wrong afterwards
+        warning = f"the workflow has not finished cleaning up: {job.failure}"
+        draft.add_event(job.uid, JobEvent("warning", warning[: draft.state.bounds.error_chars_max]))
+        job = replace(job, failure="", cancel_requested=True)
     draft.jobs[job.id] = replace(job, paused=False, deadline_at_ms=0, queue_deadline_at_ms=0)
     if job.failure:
         draft.add_event(job.uid, JobEvent("failing", job.failure))

@@ -176,6 +176,10 @@ def _waiting(draft: Draft, group: Group, start: int, stop: int) -> dict[int, int
     if group.fresh:
         for chunk, bits in _by_chunk(max(start, group.cursor), stop):
             found[chunk] = bits & ~draft.chunk((*key, chunk)).revoked
+    for index, number in enumerate(group.steps[start:stop], start):
+        if draft.state.steps.of(group.uid).steps[number].needed:  # its task has no retry yet
+            chunk, offset = divmod(index, CHUNK_TASKS)
+            found[chunk] = found.get(chunk, 0) | 1 << offset
     for retry in draft.state.retries.get(key, {}).values():
         if retry.stop <= start or stop <= retry.index:
             continue

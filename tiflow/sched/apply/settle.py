@@ -7,7 +7,7 @@ from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
-from tiflow.sched.apply.steps import end_in_parent, take_results
+from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Group, Job, job_state, progress
@@ -31,6 +31,9 @@ def _settle_job(draft: Draft, uid: int) -> None:
     assert job is not None
     if (uid in draft.state.framework or job.spec.durable) and not job.closed:
         job = end_with_master(draft, job)
+    if job.spec.durable and not job.closed:
+        stop_steps(draft, job)
+        job = begin_round(draft, job)
     failed = _failed(draft, job) if job.spec.max_failures else 0
     if failed and failed >= job.spec.max_failures and not job.closed:
         tasks = "1 task" if failed == 1 else f"{failed} tasks"

@@ -10,11 +10,11 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
-from tiflow.sched.apply.jobs import close_job, find_job, resume_job, start_job
+from tiflow.sched.apply.jobs import cancel, close_job, find_job, holder_of_key, resume_job, start_job
 from tiflow.sched.apply.limits import check_not_held, held_by_workflow
-from tiflow.sched.apply.pools import drop_groups, insert_group
-from tiflow.sched.apply.step_retry import continue_with_children
-from tiflow.sched.apply.tasks import backoff_ms
+from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
+from tiflow.sched.apply.step_retry import cleanup_step, continue_with_children
+from tiflow.sched.apply.tasks import backoff_ms, revoked_bits
 from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
@@ -23,7 +23,23 @@ from tiflow.sched.state.step_table import RECORD_BYTES, size_of
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, decode_results
-from tiflow.spec.steps import ANY, SIGNAL, Need, Outcome, Step, StepSpec
+from tiflow.spec.steps import (
+    ANY,
+    CANCEL,
+    CONTINUE,
+    END,
+    FORCE,
+    FUTURE_CANCELED,
+    JOB_CANCELED,
+    SIGNAL,
+    START,
+    Need,
+    Outcome,
+    Step,
+    StepSpec,
+)
+
+SIGNALS_KEPT = 1_000  #: received signals whose repeats a new round still recognizes; a part of the format
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -56,8 +72,15 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
         step = _add(draft, uid, first, placement.attempt)
         draft.write_step(uid, replace(step, began_at_ms=step.began_at_ms - command.run_ms))
         end_step(draft, uid, first.number, command.outcome)
-    elif job.closed:
+        _follow_outcome(draft, job, first, command.outcome)
+    elif job.closed or placement.id < job.outdated_below:
         return
+    elif first.kind == CANCEL:
+        _cancel_step(draft, uid, first.needs[0], force=first.name == FORCE)
+        _add(draft, uid, first, placement.attempt)
+        end_step(draft, uid, first.number, Outcome())
+    elif first.kind == START and command.child is not None:
+        _start_detached(draft, job, first, replace(command.child, project=job.spec.project), command.spec_bytes)
     elif command.group is not None:
         _begin_tasks(draft, job, command, command.group, placement.attempt)
     elif command.child is not None:
@@ -75,6 +98,41 @@ def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -
         draft.placements[placement.id] = replace(placement, failures=0, lost_on=())
 
 
+def _follow_outcome(draft: Draft, job: Job, spec: StepSpec, outcome: Outcome) -> None:
+    """Act on the steps with which a function ends."""
+    if spec.kind == CONTINUE:
+        draft.groups[job.uid, MASTER_GROUP] = replace(_master(draft, job.uid), continues=spec.number)
+    elif spec.kind == END and outcome.error and job.cancel_order and not job.closed:
+        failure = "" if outcome.is_canceled else outcome.error
+        close_job(draft, replace(job, cancel_requested=True, failure=failure))
+
+
+def _cancel_step(draft: Draft, uid: int, number: int, *, force: bool) -> None:
+    """End a step at once. Its task or its child may need some time to stop."""
+    step = draft.step(uid, number)
+    if step is None or step.outcome is not None:
+        return
+    if step.group:
+        was_waiting = revoke(draft, (uid, step.group), step.index, step.index + 1, force=force)
+        if not (was_waiting or force):
+            return
+    elif child := draft.state.job_of(step.child_uid):
+        cancel(draft, child, "its future was canceled")
+    end_step(draft, uid, number, FUTURE_CANCELED)
+
+
+def _start_detached(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_bytes: int) -> None:
+    """Start a job and record that in one command. If a restore has lost the step, the job is found by its key."""
+    state, key = draft.state, derive_key(parent.key, step.path)
+    job = state.jobs.get(spec.id)
+    if job is None or job.key != key:
+        job = holder_of_key(state, spec)
+    if job is None:
+        job = start_job(draft, spec, spec_bytes, f"{parent.uid}/{state.revision}", state.now_ms, key, Level.ADDED)
+    _add(draft, parent.uid, step, 1, child_id=job.id)
+    end_step(draft, parent.uid, step.number, Outcome())
+
+
 def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_bytes: int) -> None:
     """Start a child, or adopt the job that has its key. That job exists if the parent has begun again without its
     steps: after a rebuild from the metadata database, or because it had expired when its own parent was retried.
@@ -88,7 +146,7 @@ def _begin_child(draft: Draft, parent: Job, step: StepSpec, spec: JobSpec, spec_
         child = start_job(draft, spec, spec_bytes, token, state.now_ms, key, Level.ADDED)
     elif child.restore_note:
         resume_job(draft, ResumeJob(child.id, child.uid))
-    if child.ended_at_ms and not child.done:
+    if child.ended_at_ms and not child.done and not cleanup_step(state, child.uid):
         continue_with_children(draft, child, token)
     child = replace(draft.jobs.get(child.id, child), parent=(parent.uid, step.number))
     if not child.started_at_ms:
@@ -215,6 +273,8 @@ def suspend_job(draft: Draft, command: SuspendJob) -> bool:
     placement = draft.placement(command.placement)
     if placement is None or placement.group != MASTER_GROUP:
         return True
+    if placement.id < draft.state.jobs[placement.job_id].outdated_below:  # the next process has something to do
+        return True
     if has_ended(draft.state, placement.uid, command.awaits, command.after):
         return False
     master = _master(draft, placement.uid)
@@ -268,6 +328,57 @@ def end_timers(draft: Draft, command: EndTimers) -> None:
 # ---- what follows from other commands
 
 
+def stop_steps(draft: Draft, job: Job) -> None:
+    """Stop the calls of a workflow that was just canceled, and end each step when its task has stopped."""
+    if not job.cancel_order:
+        return
+    state, uid = draft.state, job.uid
+    if not state.jobs[job.id].cancel_order:
+        master, *groups = draft.groups_of(job)
+        _wake(draft, master)
+        for group in groups:
+            revoke(draft, (uid, group.name), 0, group.count, force=True)
+    for step in reversed(list(state.steps.of(uid).open_steps())):  # so that no end releases the task of a later step
+        if step.group and revoked_bits(draft.chunk, (uid, step.group), step.index, step.index + 1):
+            end_step(draft, uid, step.spec.number, JOB_CANCELED)
+
+
+def begin_round(draft: Draft, job: Job) -> Job:
+    """Replace all steps of a workflow that continues as new with the step that has its arguments. Return the job.
+
+    This waits until no task is placed, so that no late request of the old round can be taken for one of the new.
+    """
+    uid, master = job.uid, _master(draft, job.uid)
+    last = draft.step(uid, master.continues)
+    if last is None or last.spec.kind != CONTINUE:
+        return job
+    groups = draft.groups_of(job)
+    if any(group.running for group in groups):
+        return job
+    _carry_signals(draft, uid, last.spec.needs)
+    for number in draft.state.steps.of(uid).steps:
+        draft.job_steps[uid, number] = None
+    draft.write_step(uid, replace(last, spec=last.spec.for_next_round(), order=draft.next_order(uid)))
+    _wake(draft, replace(master, continues=0, crash=None))
+    job = drop_groups(draft, job, tuple(group.name for group in groups[1:]))
+    attempt = max(job.removed_attempt, *(group.attempts for group in groups))  # the names of groups repeat
+    draft.jobs[job.id] = replace(job, removed_attempt=attempt)
+    return draft.jobs[job.id]
+
+
+def _carry_signals(draft: Draft, uid: int, unreceived: tuple[int, ...]) -> None:
+    """Return the signals of these steps to the queue, and forget the oldest signals that were received."""
+    steps = draft.state.steps.of(uid)
+    signals = list(steps.signals.values())
+    for step in filter(None, map(steps.steps.get, unreceived)):
+        if step.arrival and step.outcome and isinstance(step.outcome.data, bytes):
+            signal = replace(signals[step.arrival - 1], data=step.outcome.data, is_taken=False)
+            signals[step.arrival - 1] = draft.signals[uid, signal.token] = signal
+    received = [signal for signal in signals if signal.is_taken]
+    for signal in received[:-SIGNALS_KEPT]:
+        draft.signals[uid, signal.token] = None
+
+
 def take_results(draft: Draft) -> None:
     """End the steps whose tasks have ended. Results move from their rows to the steps."""
     for key, row in list(draft.results.items()):
@@ -298,6 +409,8 @@ def end_in_parent(draft: Draft, job: Job) -> None:
     last = draft.state.steps.of(job.uid).end
     if last is not None and last.outcome is not None and not (job.cancel_requested and last.outcome.error):
         end_step(draft, uid, number, last.outcome)
+    elif job.cancel_requested and step.order < parent.cancel_order:
+        end_step(draft, uid, number, JOB_CANCELED)
     elif not parent.closed:  # else a retry of the parent continues it
         error = f"job {job.id} has failed: {job.failure}" if job.failure else f"job {job.id} was canceled"
         end_step(draft, uid, number, Outcome.of_error(error))

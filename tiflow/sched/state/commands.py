@@ -92,6 +92,7 @@ class CancelJob(Record, frozen=True, tag=2):
     by: str = ""
     reason: str = ""
     if_orphan: bool = False  #: whether it is ignored unless the job is in `State.orphans`
+    force: bool = False  #: whether a workflow and its children end without cleaning up
 
 
 class DeleteJob(Record, frozen=True, tag=3):

@@ -321,8 +321,11 @@ class State(Tables):
     def _write_job_steps(self, draft: Draft) -> None:
         for (uid, number), step in sorted(draft.job_steps.items(), key=lambda one: one[1].order if one[1] else 0):
             self._charge_job(uid, self.steps.write(uid, number, step))
-        for (uid, _), signal in draft.signals.items():
-            self._charge_job(uid, self.steps.write_signal(uid, signal))
+        for (uid, token), signal in draft.signals.items():
+            if signal is None:
+                self._charge_job(uid, self.steps.remove_signal(uid, token))
+            else:
+                self._charge_job(uid, self.steps.write_signal(uid, signal))
 
     def _index_orphans(self, job: Job) -> None:
         jobs = [self.jobs[job.id]]
@@ -331,7 +334,7 @@ class State(Tables):
             jobs += filter(None, children)
         for one in jobs:
             parent = self.job_of(one.parent[0]) if one.parent else None
-            if one.parent and not one.closed and (parent is None or parent.closed):
+            if one.parent and not (one.closed or one.cancel_order) and (parent is None or parent.closed):
                 self.orphans.add(one.uid)
             else:
                 self.orphans.discard(one.uid)

@@ -78,7 +78,7 @@ class Draft(Schema[None]):
         self.attempt_events: list[AttemptEvent] = []
         #: steps of workflows, by uid and number; None: it is deleted
         self.job_steps: dict[tuple[int, int], Step | None] = {}
-        self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
+        self.signals: dict[tuple[int, str], Signal | None] = {}  #: by job uid and token; None: it is deleted
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
         self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
         self.pruned: list[Job] = []  #: jobs that move to the archive

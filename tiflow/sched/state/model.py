@@ -81,7 +81,14 @@ JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
         {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.SUCCEEDED, JobState.FAILED}
     ),
     JobState.PAUSED: frozenset(
-        {JobState.WAITING, JobState.RUNNING, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}
+        {
+            JobState.WAITING,
+            JobState.RUNNING,
+            JobState.CANCELING,
+            JobState.CANCELED,
+            JobState.SUCCEEDED,
+            JobState.FAILED,
+        }
     ),
     JobState.CANCELING: frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}),
     # a job that has ended changes only when a user retries it
@@ -147,7 +154,7 @@ class Job(Record, frozen=True):
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
     #: uid of the job with whose checkpoints this one starts; 0: none
     from_uid: int = 0
-    #: placements of the job master with a lower id were made before the newest UpdateJob
+    #: placements of the job master with a lower id were made before the newest UpdateJob, or before `cancel_order`
     outdated_below: int = 0
     #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
     #: repeat: they fence messages and checkpoints
@@ -161,6 +168,9 @@ class Job(Record, frozen=True):
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
     start_at_ms: Millis = 0  #: wall clock; the end of its delay. 0: it had none
     version: str = ""  #: of a call by name: the version of the app in the newest placement
+    #: of a workflow that was canceled without force: the first `Step.order` after that. The job is not closed until
+    #: its function has cleaned up, or `deadline_at_ms` has ended its grace period
+    cancel_order: int = 0
 
     @property
     def follows_app(self) -> bool:
@@ -221,6 +231,7 @@ class Group(Record, frozen=True):
     crash: Crash | None = None  #: the last step during which the job master of a workflow has died
     #: what the job master of a workflow has acquired with its first placement. It holds them until the job has ended
     holds: tuple[Bucket, ...] = ()
+    continues: int = 0  #: the step CONTINUE with which the next round of a workflow begins once no task of it runs
 
     @property
     def waiting(self) -> int:
@@ -675,6 +686,8 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
         job: The submission.
         groups: All of its groups.
     """
+    if job.cancel_order and not job.closed:
+        return JobState.CANCELING
     if job.takes_groups and not job.paused:  # as below, but without reading up to a thousand groups of a pool
         return _running_or_created(job, groups)
     groups = tuple(groups)

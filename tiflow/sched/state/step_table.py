@@ -77,6 +77,12 @@ class StepTable(Struct):
         job.size_bytes += more
         return more
 
+    def remove_signal(self, uid: int, token: str) -> int:
+        job = self.jobs[uid]
+        size_bytes = RECORD_BYTES + len(job.signals.pop(token).data)
+        job.size_bytes -= size_bytes
+        return -size_bytes
+
     def remove(self, uid: int) -> int:
         """Delete all that a job has."""
         if (job := self.jobs.pop(uid, None)) is None:

@@ -1,0 +1,90 @@
+"""Finds out whether unwinding a workflow would run the user's code.
+
+A workflow that must wait gives up its stack. Raising `Leaving` is cheap, but would run `finally` blocks, `__exit__`
+methods and bare `except` clauses, although the function has not left their blocks. Python cannot drop a frame without
+running them, so such a stack is abandoned together with its process.
+"""
+
+import dis
+import gc
+import sys
+from functools import lru_cache
+from types import CodeType, FrameType, GeneratorType
+
+from tiflow.python import running
+
+#: prefixes of the instructions that compare an exception with classes and pass it on. Any other instruction counts
+#: as the user's code, so an unknown version of Python is slower, but still correct
+_PASSING = (
+    *("PUSH_EXC_INFO", "CHECK_EXC_MATCH", "POP_EXCEPT", "CALL_INTRINSIC_1", "BUILD_TUPLE"),
+    *("LOAD_", "STORE_FAST", "DELETE_FAST", "COPY", "SWAP", "POP_TOP", "NOP"),
+)
+
+
+_promotions_at_start = 0
+
+
+def note_start() -> None:
+    """Note that a replay begins, so that searches for its objects can usually skip the oldest generation."""
+    global _promotions_at_start
+    _promotions_at_start = _promotions()
+
+
+def has_old_objects() -> bool:
+    return _promotions() != _promotions_at_start
+
+
+def _promotions() -> int:
+    """Count the garbage collections that have moved objects to the oldest generation."""
+    return sum(generation["collections"] for generation in gc.get_stats()[1:])
+
+
+def would_run() -> bool:
+    """Whether raising `Leaving` in a worker process would run a handler."""
+    return stack_has_handlers() or _generators_have_handlers()
+
+
+def stack_has_handlers() -> bool:
+    """Whether a frame between the caller and the top of the user's function would handle `Leaving`."""
+    found, frame = False, sys._getframe(1)
+    while frame.f_code is not running.run.__code__:
+        if frame.f_back is None:  # the function has already ended
+            return False
+        found = found or _has_handler(frame)
+        frame = frame.f_back
+    return found
+
+
+def _generators_have_handlers() -> bool:
+    """Whether a generator is paused in a block with a handler, which would run when the generator is dropped."""
+    objects = gc.get_objects() if has_old_objects() else gc.get_objects(0) + gc.get_objects(1)
+    frames = (one.gi_frame for one in objects if type(one) is GeneratorType and one.gi_suspended)
+    return any(frame and _has_handler(frame) for frame in frames)
+
+
+def _has_handler(frame: FrameType) -> bool:
+    is_own = str(frame.f_globals.get("__name__")).startswith("tiflow.")
+    return not is_own and bool(frame.f_code.co_exceptiontable) and _handles(frame.f_code, frame.f_lasti)
+
+
+@lru_cache(maxsize=1_024)
+def _handles(code: CodeType, raised_at: int) -> bool:
+    """Follow an exception that matches no named class from an offset through the bytecode."""
+    bytecode = dis.Bytecode(code)
+    entries = bytecode.exception_entries  # type: ignore[attr-defined]
+    offset = next((entry.target for entry in entries if entry.start <= raised_at < entry.end), None)
+    if offset is None:
+        return False
+    previous = ""
+    for instruction in bytecode:
+        name = instruction.opname
+        if instruction.offset < offset or name == "EXTENDED_ARG":
+            continue
+        if name == "RERAISE":
+            return _handles(code, instruction.offset)
+        if previous == "CHECK_EXC_MATCH" and name.endswith("IF_FALSE"):
+            offset = instruction.argval
+        elif instruction.argval in ("BaseException", "GeneratorExit") or not name.startswith(_PASSING):
+            break
+        previous = name
+    return True
