@@ -129,6 +129,7 @@ class Ledger:
         if self.count < self._recorded and (known is None or known.spec.kind != CANCELED):
             return
         self.has_raised = True
+        self._counts.clear()
         spec = self.next(CANCELED)
         if known is None:
             self.send(begin=(spec,), outcome=JOB_CANCELED)
@@ -144,7 +145,8 @@ class Ledger:
             self.check_canceled()
         self.count += 1
         name, line = name[:NAME_CHARS_MAX], "" if kind == END else self.callers.note()
-        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name], self.round)
+        ordinal = self._counts[kind, name]
+        spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, ordinal, self.round, self.has_raised)
         self._counts[kind, name] += 1
         if self.count == max(1, self._recorded):
             self._replay_s = time.process_time() - self._began_s

@@ -65,12 +65,16 @@ class StepSpec(Record, frozen=True):
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
     round: Annotated[int, Meta(ge=0, le=1 << 50)] = 0  #: how often the job had continued as new before this step
+    #: whether it follows `Canceled`. It must not get the key of a call that was interrupted before it was recorded
+    is_cleanup: bool = False
 
     @property
     def path(self) -> str:
         """What its key depends on. After a restore, the function may wait more or less often before it comes to this
         step, or take another branch, so `number` would be wrong."""
         path = f"{self.kind}/{self.name}/{self.ordinal}"
+        if self.is_cleanup:
+            path = f"cleanup/{path}"
         if self.round:
             path = f"{self.round}/{path}"
         return path

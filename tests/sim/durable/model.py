@@ -130,18 +130,16 @@ class Model:
         process.position += 1
 
     def check_canceled(self, process: Process, error: BaseException) -> None:
-        """`Canceled` passes through a block of the program."""
-        if process.canceled is None:
-            process.canceled = error
-            self.check_seen(process, "Canceled")
-            state = self._state()
-            if process.placement.id in state.placements:
-                steps = state.steps.of(process.uid).steps.values()
-                at = [step.spec.number for step in steps if step.spec.kind == CANCELED]
-                self.require(len(at) == 1, "Canceled has no single recorded position", process, at)
-                running = [step for step in steps if step.group and not step.outcome and [step.spec.number] < at]
-                self.require(not running, "a workflow cleans up while its calls run", running)
-        self.require(process.canceled is error, "Canceled is raised twice", process)
+        """The function has received `Canceled`."""
+        self.require(process.canceled is None, "Canceled is raised twice", process)
+        process.canceled = error
+        self.check_seen(process, "Canceled")
+        if process.placement.id in self._state().placements:
+            steps = self._state().steps.of(process.uid).steps.values()
+            positions = [step for step in steps if step.spec.kind == CANCELED]
+            self.require(len(positions) == 1, "Canceled has no single recorded position", process, positions)
+            running = [step for step in steps if step.group and not (step.outcome or step.spec.is_cleanup)]
+            self.require(not running, "a workflow cleans up while its calls run", running)
 
     def check_signal(self, process: Process, name: str, value: int) -> None:
         sent, at = self.jobs[process.uid].signals.get(name, []), process.signals.count(name)

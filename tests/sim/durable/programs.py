@@ -125,9 +125,12 @@ class _Run:
     def __init__(self, name: str) -> None:
         self.seen = 0
         self._name = name
+        self._process, self._futures = Process.current, list[Any]()
+        self._count_from(name)
+
+    def _count_from(self, name: str) -> None:
         self._effects = (f"{name}/effect {number}" for number in itertools.count())
         self._children = (f"{name}/child {number}" for number in itertools.count())
-        self._process, self._futures = Process.current, list[Any]()
 
     def see(self, what: Any) -> None:
         self._process.check_alive()
@@ -143,7 +146,8 @@ class _Run:
             try:
                 getattr(self, name)(*arguments)
             except tiflow.Canceled as error:
-                if not isinstance(error, Exception):
+                if not isinstance(error, Exception) and error is not self._process.canceled:
+                    self._count_from(f"{self._name}/cleanup")
                     self._process.model.check_canceled(self._process, error)
                 raise
 

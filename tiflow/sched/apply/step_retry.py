@@ -55,10 +55,8 @@ def continue_with_children(draft: Draft, job: Job, token: str) -> None:
 
 def cleanup_step(state: Tables, uid: int) -> Step | None:
     """Return the first step that a function has taken after `Canceled`. Its earlier steps may have been undone."""
-    steps = state.steps.of(uid).steps
-    canceled = next((number for number, step in steps.items() if step.spec.kind == CANCELED), math.inf)
-    later = [number for number, step in steps.items() if number > canceled and step.spec.kind != END]
-    return steps[min(later)] if later else None
+    steps = state.steps.of(uid).steps.values()
+    return next((step for step in steps if step.spec.is_cleanup and step.spec.kind not in (CANCELED, END)), None)
 
 
 def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
