@@ -96,7 +96,7 @@ SCENARIOS = {
     "crash": Scenario(["crash"], tiflow.TaskFailed, "failed"),
     # a timeout may come before the attempt has recorded itself, if the machine is busy
     "timeout": Scenario(["hang"], tiflow.TaskFailed, "failed", options={"timeout": "1s", "grace": 0}),
-    "cancel": Scenario(["hang"], tiflow.Canceled, "canceled", options=RETRY | {"grace": 0}),
+    "cancel": Scenario(["hang"], tiflow.errors.CallCanceled, "canceled", options=RETRY | {"grace": 0}),
     "retries": Scenario(["raise", "crash", "return"], VALUE, "succeeded", 3, RETRY),
     "retries_used_up": Scenario(["crash", "raise"], Declined, "failed", 3, RETRY),
     "retry_on_a_base_class": Scenario(["raise", "return"], VALUE, "succeeded", 2, RETRY | {"retry_on": LookupError}),
@@ -172,5 +172,5 @@ def test_no_way_runs_a_task_on_an_executor_that_it_excludes(cluster: Cluster, tm
         eventually(lambda: jobs_that_wait() == len(WAYS), within_s=WAIT_S)
         for call in calls:
             call.cancel()
-        assert [outcome_of(call) for call in calls] == [tiflow.Canceled] * len(WAYS)
+        assert [outcome_of(call) for call in calls] == [tiflow.errors.CallCanceled] * len(WAYS)
     assert not book.exists()

@@ -230,23 +230,6 @@ def test_a_call_that_was_submitted_runs_although_the_function_raises(log: Path):
     assert names(log) == ["clean-up"]
 
 
-def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Client, log: Path, tmp_path: Path):
-    def parent():
-        try:
-            run.options(id="canceled-child").submit(tiflow.sleep, "1d")
-            note(log, "before")
-            wait_for(tmp_path / "gate")
-        finally:
-            note(log, "finally")
-
-    job = run.start(parent)
-    eventually(lambda: names(log), within_s=30)
-    job.cancel()
-
-    assert [client.job(id).wait(timeout=LONG_S).state for id in (job.id, "canceled-child")] == ["canceled"] * 2
-    assert names(log) == ["before"]
-
-
 @pytest.mark.tier(2)
 def test_a_wait_does_not_run_the_tasks_in_the_finally_block_of_a_generator(log: Path):
     def pages(name, owner):
@@ -505,7 +488,7 @@ def in_a_thread():
         (lambda: tiflow.task(tiflow.signal)("go"), "only a workflow receives signals"),
         (lambda: same.submit(one for one in ()).result(), "cannot pickle 'generator'"),
         (lambda: same.options(secrets={"A": "default/missing"})(1), "step 1, call same at .*missing"),
-        (lambda: same.start(1), "cannot start same.*use `submit`"),
+        (lambda: same.start(1).result(), "has only an id.*use `submit`"),
         (lambda: tiflow.put(1), "a workflow cannot use"),
         (lambda: tiflow.connect().executor().submit(abs, 1), "a workflow cannot use"),
         (lambda: tiflow.task(lambda: os._exit(3))(), "exit code 3"),

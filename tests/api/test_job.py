@@ -120,7 +120,7 @@ async def test_a_thousand_waits_need_no_thread_each(client: tiflow.Client):
     assert threading.active_count() < threads + 10
     for job in jobs:
         job.cancel()
-    assert {type(error) for error in await waits} == {tiflow.Canceled}
+    assert {type(error) for error in await waits} == {tiflow.errors.CallCanceled}
 
 
 def test_a_notebook_shows_progress_and_errors(client: tiflow.Client, monkeypatch: pytest.MonkeyPatch):

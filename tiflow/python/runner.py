@@ -9,6 +9,7 @@ import inspect
 import os
 import pkgutil
 import sys
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -96,6 +97,8 @@ class Function:
 
     def run_here(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the undecorated function in this process."""
+        if replacements and self._origin in replacements:
+            return replacements[self._origin](*args, **kwargs)
         if isinstance(self.function, str):
             return pkgutil.resolve_name(self.function)(*args, **kwargs)
         return self.function(*args, **kwargs)
@@ -163,6 +166,8 @@ def _set_state(made: Function, state: tuple[Any, ...]) -> None:
 
 def callable_of(function: Callable[..., Any] | str) -> Callable[..., Any]:
     """Return what a worker calls for a function, for its name, or for a task."""
+    if replacements and isinstance(function, Function) and function._origin in replacements:
+        return function._origin
     target = function.target if isinstance(function, Function) else function
     if isinstance(target, str):
         return functools.partial(call_by_name, target, tuple(options_of(function)))
@@ -303,6 +308,9 @@ workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", defau
 serves_coroutine: ContextVar[bool] = ContextVar("serves_coroutine", default=False)
 #: replaces `asyncio.to_thread` in eager mode, where the thread that starts a call also runs it
 eager_to_thread: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None
+#: in eager mode: what a test runs instead of tasks and workflows
+replacements: dict[Function, Callable[..., Any]] = {}
+wall_time: Callable[[], float] = time.time  #: eager mode simulates this clock
 
 
 async def start_in_thread(start: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

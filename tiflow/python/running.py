@@ -1,5 +1,6 @@
 """Calls a user's function in a worker process."""
 
+import operator
 import os
 import sys
 import threading
@@ -60,6 +61,8 @@ class Attempt(NamedTuple):
     definitions: Mapping[str, object] = {}
     #: in eager mode: collects the functions of steps and children by their name and pickle, so that none is loaded
     functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] | None = None
+    #: makes the calls of steps in the process of the workflow; eager mode moves them to the thread of the test
+    call: Callable[..., Any] = operator.call
 
 
 class CurrentAttempt(NamedTuple):

@@ -134,8 +134,8 @@ class Replay:
         try:
             self.ledger.is_active, self._process.unwinds = False, True
             try:
-                outcome: Outcome | None = running.in_new_context(
-                    perform, *step, self._process, self._attempt, self._store
+                outcome: Outcome | None = self._attempt.call(
+                    running.in_new_context, perform, *step, self._process, self._attempt, self._store
                 )
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False

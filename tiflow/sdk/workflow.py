@@ -9,6 +9,7 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, Unpack, overload
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.python import runner as runners
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
 from tiflow.python.runner import Function, Runner, replay_runner, start_in_thread, wait_ms
@@ -191,7 +192,7 @@ def _duration_ms(duration: float | str | timedelta | datetime) -> int:
     if isinstance(duration, datetime):
         if duration.tzinfo is None:
             raise InvalidArgument(f"duration = {duration}: has no time zone, and executors may differ; add one")
-        duration = duration.timestamp() - time.time()
+        duration = duration.timestamp() - runners.wall_time()
     return wait_ms(duration, "duration")
 
 

@@ -8,6 +8,7 @@ loaded when it is first used, so importing this package costs nothing.
 # eager_masters   answers the requests of ordinary `Job` objects from memory, and decides when a job runs
 # eager_calls     the attempts of one call
 # eager_steps     records the steps of a workflow for the real replay, as the leader does
+# eager_stack     the thread in which the function of a workflow can wait
 # job_types       simulates masters, executors and the network for job masters and workers
 
 from importlib import import_module

@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from typing import Any, Never, cast
 
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
+from tiflow.spec.steps import GRACE
 from tiflow.testing.eager_calls import EagerCall, to_test_thread
 from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerJob, EagerMasters
 from tiflow.views.records import JobUpdate
@@ -38,13 +40,15 @@ _NOT_APPLIED = ("packages", "working_dir", "inputs", "limit", "concurrency", *FO
 
 
 @contextmanager
-def eager() -> Iterator["EagerClient"]:
+def eager(*, now: datetime | None = None) -> Iterator["EagerClient"]:
     """Run tasks and workflows in this process during the block, in all threads, without a cluster.
 
     `start`, `submit` and `map` run their calls before they return, and `tiflow.connect` returns the client of the
-    block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. A job with `delay`
-    runs when the test waits for it, or calls `EagerClient.skip_time`. Timeouts, limits, resources, `env`, `secrets`,
-    `setup` and follow-ups have no effect.
+    block. Arguments, results and exceptions are copied as on a cluster, and retries do not wait. Timeouts of tasks,
+    limits, resources, `env`, `secrets`, `setup` and follow-ups have no effect.
+
+    Delays, sleeps and the timeouts of waits follow a simulated clock. It begins at `now`, which needs a time zone,
+    and moves only when the test waits for a job or calls `EagerClient.skip_time`.
 
     Example::
 
@@ -55,9 +59,13 @@ def eager() -> Iterator["EagerClient"]:
         AssertionError: A call has failed, and the test has not looked at its job or future. This is raised at the
             end of the block, with the exception of the call as its cause.
     """
-    client = EagerClient()
+    if now is not None and now.tzinfo is None:
+        raise InvalidArgument(f"now = {now}: has no time zone; add one")
+    client = EagerClient(now)
     outer, connect.substitute = connect.substitute, client
-    outer_to_thread, runner.eager_to_thread = runner.eager_to_thread, to_test_thread
+    outer_hooks = runner.eager_to_thread, runner.wall_time, runner.replacements
+    runner.eager_to_thread, runner.replacements = to_test_thread, {}
+    runner.wall_time = lambda: client._eager.now_ms / 1_000
     try:
         yield client
     except BaseException as error:
@@ -66,7 +74,7 @@ def eager() -> Iterator["EagerClient"]:
         raise
     finally:
         connect.substitute = outer
-        runner.eager_to_thread = outer_to_thread
+        runner.eager_to_thread, runner.wall_time, runner.replacements = outer_hooks
     unread = client._runner.unread()
     if unread:
         listed = "; ".join(f"{name}: {describe(failure)}" for name, failure in unread[:10])
@@ -79,8 +87,10 @@ class EagerClient(Client):
     Its jobs can be read, awaited, canceled and signaled. Other requests raise FailedPrecondition.
     """
 
-    def __init__(self) -> None:  # it has none of the settings and channels of a connection
-        self._eager = EagerMasters()
+    def __init__(
+        self, now: datetime | None = None
+    ) -> None:  # it has none of the settings and channels of a connection
+        self._eager = EagerMasters(now)
         self._runner = _Runner(self)
         self._masters = cast("Any", self._eager)
         self._job_waiter = cast("Any", _JobWaiter())
@@ -88,9 +98,24 @@ class EagerClient(Client):
         self.context = self.project = ""
         self._attach()
 
-    def skip_time(self) -> None:
-        """Run the jobs that wait for their `delay`, and end the next sleep or timeout of each waiting workflow."""
-        self._eager.skip_time()
+    def skip_time(self, duration: float | str | timedelta | None = None) -> None:
+        """Move the simulated clock forward, and run what becomes due, in order.
+
+        Without a duration, it moves until each delayed job has started and the next timer of each workflow has ended.
+        """
+        if duration is None:
+            self._eager.run_until(max(self._eager.due_times(), default=0))
+        else:
+            self._eager.run_until(self._eager.now_ms + runner.wait_ms(duration, "duration"))
+
+    def replace(self, function: Function, replacement: Callable[..., Any]) -> None:
+        """Call `replacement` instead of a task or a workflow until the block ends, wherever it was imported.
+
+        The options of the task, such as `retries`, still apply. The replacement is not pickled, so it can be a mock.
+        """
+        if not isinstance(function, Function):
+            raise TypeError(f"only a task or a workflow can be replaced, got {function!r:.80}")
+        runner.replacements[function._origin] = replacement
 
     def close(self, *, cancel: bool = False) -> None:
         """Do nothing: this client lasts as long as its `eager` block."""
@@ -213,14 +238,15 @@ class _Runner:
             if error is not None and not future.is_read:
                 found.append((name, error))
         for job in self._masters.jobs.values():
-            if job.state == "failed" and not job.is_read:
-                outcome = job.failures[0]
+            if outcome := job.unread_failure:
                 raised = Raised.decode(cast("bytes", outcome.data)) if outcome.data else Raised(outcome.error)
                 found.append((f"job {job.spec.id} ({job.info().function})", raised.load()))
         return found
 
 
 def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> JobSpec:
+    if function.is_workflow:
+        given = {"grace": GRACE, **given}
     applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
     work = Python(f"{function.__module__}:{function.__qualname__}")
     spec = job_spec((group_spec("main", Python("any:function"), applied),), applied, is_call=is_call)

@@ -5,6 +5,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from datetime import datetime
 from itertools import count
 from typing import Any
 
@@ -60,8 +61,27 @@ class EagerJob:
     def failures(self) -> list[Outcome]:
         return [call.outcome for call in self.calls if call.outcome and call.outcome.error]
 
-    def end(self, state: str) -> None:
-        self.state, self.ended_at_ms = state, _now_ms()
+    @property
+    def unread_failure(self) -> Outcome | None:
+        """A failure that the test has not seen. It cannot see that a canceled workflow has failed to clean up."""
+        if self.state == "failed" and not self.is_read:
+            return self.failures[0]
+        outcome = self.workflow.outcome if self.workflow else None
+        if self.state == "canceled" and outcome and outcome.error and not outcome.is_canceled:
+            return outcome
+        return None
+
+    @property
+    def due_at_ms(self) -> int | None:
+        """The end of its delay, or of the next timer of a workflow."""
+        if self.state == "waiting":
+            return self.spec.start_at_ms or self.submitted_at_ms + self.spec.delay_ms
+        if self.workflow is None or self.ended_at_ms is not None:
+            return None
+        return self.workflow.due_at_ms()
+
+    def end(self, state: str, now_ms: int) -> None:
+        self.state, self.ended_at_ms = state, now_ms
 
     def tasks(self) -> list[TaskInfo]:
         found = []
@@ -124,7 +144,9 @@ class EagerMasters:
     addresses = ("eager",)
     timeout_s = 1.0
 
-    def __init__(self) -> None:
+    def __init__(self, now: datetime | None = None) -> None:
+        self.now_ms = _now_ms() if now is None else round(now.timestamp() * 1_000)  #: the simulated clock
+        self._began_now = now is None
         self.jobs: dict[str, EagerJob] = {}
         self.store = MemoryStore()
         self._uids = count(1)
@@ -143,24 +165,28 @@ class EagerMasters:
             for known in list(self.jobs.values()):
                 if known.spec.unique == spec.unique and known.ended_at_ms is None:
                     return known
+        if self._began_now and spec.start_at_ms <= _now_ms():  # the caller may have read the real clock
+            self.now_ms = max(self.now_ms, spec.start_at_ms)
         uid = next(self._uids)
         spec = replace(spec, id=spec.id or f"eager-{uid}")
-        job = self.jobs[spec.id] = EagerJob(spec, uid, calls, _now_ms())
+        job = self.jobs[spec.id] = EagerJob(spec, uid, calls, self.now_ms)
         if item is not None:
-            job.workflow = EagerWorkflow(spec, job.key, calls[0].function, item, self.store, self._start_child)
+            job.workflow = EagerWorkflow(spec, job.key, calls[0].function, item, self.store, self)
         if not spec.delay_ms and spec.start_at_ms <= job.submitted_at_ms:
             self._run(job)
         return job
 
-    def _start_child(self, spec: JobSpec, function: Callable[..., Any], item: Arguments) -> EagerJob | None:
+    def start_child(self, spec: JobSpec, call: EagerCall, item: Arguments | None) -> EagerJob | None:
+        """See `eager_steps.Masters`."""
         if spec.id in self.jobs:
             return None
-        child = self.add(spec, [EagerCall(function, b"")], item)
-        child.is_read = True  # its parent gets its exception
+        child = self.add(spec, [call], item)
+        if item is not None and item.is_child:
+            child.is_read = True  # its parent gets its exception
         return child
 
     def _run(self, job: EagerJob) -> None:
-        job.state, job.started_at_ms = "running", _now_ms()
+        job.state, job.started_at_ms = "running", self.now_ms
         if job.workflow is not None:
             self._workflows[job.uid] = job
             self._advance_workflows()
@@ -172,7 +198,7 @@ class EagerMasters:
             call.run(job.spec.id, job.key, index, job.spec.groups[0])
             failures += bool(call.outcome and call.outcome.error)
         if job.state == "running":
-            job.end("failed" if job.failures else "succeeded")
+            job.end("failed" if job.failures else "succeeded", self.now_ms)
 
     def _advance_workflows(self) -> None:
         """Run all workflows as far as possible. The end of one may be what another one waits for."""
@@ -183,33 +209,41 @@ class EagerMasters:
                 assert job.workflow is not None
                 has_changed |= job.workflow.advance()
                 if job.workflow.outcome is not None and job.uid in self._workflows:
-                    del self._workflows[job.uid]
-                    job.calls[0].outcome = job.workflow.outcome
-                    job.end("failed" if job.failures else "succeeded")
+                    self._end_workflow(job, job.workflow)
+                    has_changed = True
 
-    def skip_time(self) -> bool:
-        """Start the jobs that are delayed now, and end the next timer of each workflow. Return whether any was."""
-        delayed = [job for job in self.jobs.values() if job.state == "waiting"]
-        has_skipped = bool(delayed)
-        for job in list(self._workflows.values()):
-            assert job.workflow is not None
-            if not job.workflow.is_replaying:
-                has_skipped |= job.workflow.skip_timer()
-        self._advance_workflows()
-        for job in sorted(delayed, key=lambda job: job.spec.start_at_ms or job.submitted_at_ms + job.spec.delay_ms):
-            if job.state == "waiting":
-                self._run(job)
-        return has_skipped
+    def _end_workflow(self, job: EagerJob, workflow: EagerWorkflow) -> None:
+        del self._workflows[job.uid]
+        if job.state == "canceling":
+            job.end("canceled", self.now_ms)
+        else:
+            job.calls[0].outcome = workflow.outcome
+            job.end("failed" if job.failures else "succeeded", self.now_ms)
+        workflow.cancel_children()
+
+    def due_times(self) -> list[int]:
+        times = (job.due_at_ms for job in list(self.jobs.values()))
+        return [at_ms for at_ms in times if at_ms is not None]
+
+    def run_until(self, until_ms: int) -> None:
+        """Move the clock to a time, with a stop wherever something is due."""
+        while (due_at_ms := min(self.due_times(), default=until_ms + 1)) <= until_ms:
+            self.now_ms = max(self.now_ms, due_at_ms)
+            self._advance_workflows()
+            for job in list(self.jobs.values()):
+                if job.state == "waiting" and job.due_at_ms == due_at_ms:
+                    self._run(job)
+        self.now_ms = max(self.now_ms, until_ms)
 
     def finish(self, job: EagerJob) -> None:
         """Skip time until a job has ended. Raises FailedPrecondition if it would never end."""
-        if job.state == "waiting":
-            self._run(job)
         for _ in range(SKIPS_MAX):
             if job.ended_at_ms is not None:
                 return
-            if not self.skip_time():
+            due_times = self.due_times()
+            if not due_times:
                 break
+            self.run_until(min(due_times))
         signals = job.workflow.awaited_signals() if job.workflow else []
         reason = f"it waits for the signal {', '.join(signals)}; send it" if signals else "it must end"
         raise FailedPrecondition(f"in eager mode, the wait for job {job.spec.id} would never end: {reason} first")
@@ -235,7 +269,10 @@ class EagerMasters:
             case api.ListJobs():
                 return self._list(request)
             case api.CancelJob():
-                return self._cancel(self.find(request.id, request.uid))
+                job = self.find(request.id, request.uid)
+                self.cancel(job.spec.id, force=request.force)
+                self._advance_workflows()
+                return job.info()
             case api.SendSignal():
                 return self._signal(self.find(request.id, request.uid), request)
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
@@ -283,12 +320,14 @@ class EagerMasters:
             return JobPage(tuple(found))
         return JobPage(tuple(found[: request.limit]), found[request.limit - 1].uid)
 
-    def _cancel(self, job: EagerJob) -> JobInfo:
-        if job.ended_at_ms is None:
-            job.end("canceled")
-            self._workflows.pop(job.uid, None)
-            self._advance_workflows()
-        return job.info()
+    def cancel(self, id: str, *, force: bool = False) -> None:
+        """See `eager_steps.Masters`."""
+        job = self.jobs[id]
+        if job.workflow is not None and job.uid in self._workflows:
+            job.state = "canceling"
+            job.workflow.cancel(force=force)
+        elif job.ended_at_ms is None:
+            job.end("canceled", self.now_ms)
 
     def _signal(self, job: EagerJob, request: api.SendSignal) -> None:
         if job.workflow is None or job.ended_at_ms is not None:

@@ -1,9 +1,11 @@
 """Runs a workflow in this process. The replay is the real one; this module takes the part of the leader.
 
 A workflow on a cluster may be replayed at any wait. Here it is replayed at its 1st, 2nd, 4th, 8th … wait, which finds
-functions that take other steps each time, and keeps the total work linear in the number of steps.
+functions that take other steps each time, and keeps the total work linear in the number of steps. A wait inside
+`with` or before `finally` is the exception: a cluster gives up the process there, and this module pauses the thread.
 """
 
+import pickle
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,6 +16,7 @@ from typing import Any, Never, Protocol
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.raised import CallFailed
 from tiflow.python.running import Attempt, Leaving
 from tiflow.python.workflows import Arguments
@@ -21,19 +24,46 @@ from tiflow.replay.data import Store
 from tiflow.replay.entry import run_job
 from tiflow.replay.perform import perform
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, GroupSpec, JobSpec, Python
-from tiflow.spec.steps import ANY, SIGNAL, SLEEP, Data, Outcome, Step, StepReply, StepRequest
-from tiflow.testing.eager_calls import as_attempt, attempt_variables, failure, may_retry
+from tiflow.spec.steps import (
+    ANY,
+    CANCEL,
+    CONTINUE,
+    END,
+    FUTURE_CANCELED,
+    JOB,
+    JOB_CANCELED,
+    SIGNAL,
+    START,
+    Data,
+    Outcome,
+    Step,
+    StepReply,
+    StepRequest,
+    StepSpec,
+)
+from tiflow.testing.eager_calls import EagerCall, as_attempt, attempt_variables, failure, may_retry
+from tiflow.testing.eager_stack import Stack
 
 
 class Child(Protocol):
     """The job of a child workflow."""
 
+    spec: JobSpec
+
     @property
     def outcome(self) -> Outcome | None: ...
 
 
-#: starts a child workflow and runs it as far as possible; returns None if its id is taken
-StartChild = Callable[[JobSpec, Callable[..., Any], Arguments], Child | None]
+class Masters(Protocol):
+    """What a workflow needs of `EagerMasters`."""
+
+    now_ms: int
+
+    def start_child(self, spec: JobSpec, call: EagerCall, item: Arguments | None) -> Child | None:
+        """Start a job, and run it as far as possible. Return None if its id is taken."""
+
+    def cancel(self, id: str, *, force: bool = False) -> None:
+        """Cancel a job. A workflow notices that when it next advances."""
 
 
 class MemoryStore(Store):
@@ -74,12 +104,12 @@ class EagerWorkflow:
         function: Callable[..., Any],
         item: Arguments,
         store: MemoryStore,
-        start_child: StartChild,
+        masters: Masters,
     ) -> None:
         self.outcome: Outcome | None = None
         self.is_replaying = False
         self._spec, self._key, self._function, self._item = spec, key, function, item
-        self._store, self._start_child = store, start_child
+        self._store, self._masters = store, masters
         self._steps: dict[int, Step] = {}
         self._changes: list[Step] = []  #: the version of a step with the order N is at position N - 1
         self._open: dict[int, None] = {}  #: the steps that have not ended
@@ -88,20 +118,28 @@ class EagerWorkflow:
         self._signals: defaultdict[str, deque[tuple[int, Outcome]]] = defaultdict(deque)
         self._functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] = {}
         self._replays = self._waits = self._arrivals = 0
-        self._clock_ms = 0  #: the time that this workflow has skipped
+        self._stack: Stack | None = None  #: of the replay that runs or is paused
+        self._is_outdated = False  #: whether that replay must not go on
+        self._cancel_order = self._grace_until_ms = 0  #: see `Job.cancel_order`
         self._awaited = 0  #: as `StepRequest.awaits`, while the workflow is suspended
 
     # ---- for the masters
 
     def advance(self) -> bool:
-        """Run the workflow until it has ended or waits for a signal. Return whether anything has happened."""
-        replays = self._replays
+        """Run the workflow until it has ended or must wait. Return whether anything has happened."""
+        has_run = False
         while self.outcome is None and not self.is_replaying:
             if self._awaited and not self._settle(self._awaited, len(self._changes)):
+                if 0 < self._grace_until_ms <= self._masters.now_ms:
+                    self.outcome = JOB_CANCELED
                 break
             self._awaited = 0
-            self._replay()
-        return self._replays > replays
+            self.is_replaying = has_run = True
+            try:
+                as_attempt(self._variables(), self._spec.groups[0], self._continue)
+            finally:
+                self.is_replaying = self.is_leaving = False
+        return has_run
 
     def signal(self, name: str, data: bytes) -> None:
         self._arrivals += 1
@@ -110,25 +148,42 @@ class EagerWorkflow:
     def awaited_signals(self) -> list[str]:
         return [self._steps[number].spec.name for number in self._open if self._steps[number].spec.kind == SIGNAL]
 
-    def skip_timer(self) -> bool:
-        """End the sleep or the timeout that is due first. Return False if there is none."""
-        timers = [self._steps[number] for number in self._open if self._steps[number].spec.kind == SLEEP]
-        if not timers:
-            return False
-        first = min(timers, key=lambda step: step.due_at_ms or 0)
-        self._clock_ms = first.due_at_ms or 0
-        self._end(first.spec.number, Outcome())
-        self._awaited = 0
-        return True
+    def due_at_ms(self) -> int | None:
+        """Return when its next timer or its grace period ends."""
+        if self.is_replaying:
+            return None
+        timers = (self._steps[number].due_at_ms for number in self._open)
+        return min(filter(None, (*timers, self._grace_until_ms)), default=None)
+
+    def cancel(self, *, force: bool) -> None:
+        if force:
+            self.outcome = JOB_CANCELED
+        elif self._cancel_order:
+            return
+        self._cancel_order = len(self._changes) + 1
+        self._grace_until_ms = self._masters.now_ms + self._spec.groups[0].grace_ms
+        self._awaited, self._is_outdated = 0, True
+        while self._queued:
+            self._end(self._queued.popitem()[0], JOB_CANCELED)
+        self.cancel_children(force=force)
+
+    def cancel_children(self, *, force: bool = False) -> None:
+        for child in self._children.values():
+            self._masters.cancel(child.spec.id, force=force)
 
     # ---- replays
 
+    def _continue(self) -> None:
+        if self._stack is None or self._is_outdated:
+            self._replays += 1
+            self._stack, self._is_outdated = Stack(self._replay), False
+        self._stack.run()
+
     def _replay(self) -> None:
-        self._replays += 1
-        run = partial(run_job, self, self._attempt(), self._function, self._item, self._store)
-        self.is_replaying = True
+        assert self._stack is not None
+        attempt = self._attempt()._replace(call=self._stack.call)
         try:
-            result = as_attempt(self._variables(), self._spec.groups[0], run)
+            result = run_job(self, attempt, self._function, self._item, self._store)
             if not self.is_leaving:
                 self.outcome = Outcome(result)
         except CallFailed as error:
@@ -137,19 +192,25 @@ class EagerWorkflow:
         except Leaving:
             pass
         finally:
-            self.is_replaying = self.is_leaving = False
+            self._stack = None
 
     def _attempt(self) -> Attempt:
         group = self._spec.groups[0]
         return Attempt(group, self._replays, 0, self._key, 0, self._spec.project, functions=self._functions)
 
     def _variables(self) -> dict[str, str]:
-        return attempt_variables(self._spec.id, self._key, 0, self._replays)
+        return attempt_variables(self._spec.id, self._key, 0, max(1, self._replays))
 
     def ask(self, request: bytes) -> bytes:
         if self.is_leaving:
             self.leave()
-        return msgpack.encode(self._answer(msgpack.decode(request, type=StepRequest)))
+        assert self._stack is not None
+        decoded = msgpack.decode(request, type=StepRequest)
+        reply = self._stack.call(self._answer, decoded)
+        if reply.must_exit and stack_has_handlers():
+            self._stack.pause()
+            reply = self._changes_after(decoded.after)
+        return msgpack.encode(reply)
 
     def mark_step(self, number: int) -> None:
         """A crash would end the test, so no step is charged."""
@@ -163,52 +224,93 @@ class EagerWorkflow:
     def leave(self, error: str = "") -> Never:
         if error and not self.is_leaving:
             self.outcome = Outcome.of_error(error)
-        self.is_leaving = True
+        self.is_leaving = self._is_outdated = True
+        if self._stack is not None and stack_has_handlers():
+            self._stack.pause()  # for good
         raise Leaving
 
     # ---- steps
 
     def _answer(self, request: StepRequest) -> StepReply:
+        child_id = ""
         if request.child is not None:
-            group = request.child.groups[0]
-            child = self._start_child(request.child, self._function_of(group), _items(group)[0])
+            child = self._start(request.child)
             if child is None:
                 return StepReply(error=f"job {request.child.id} exists already", is_taken=True)
-            self._children[request.begin[0].number] = child
+            child_id = child.spec.id
+            if request.begin[0].kind == JOB:
+                self._children[request.begin[0].number] = child
         for spec in request.begin:
-            self._open[spec.number] = None
-            self._record(Step(spec, 0, self._clock_ms, 1))
-        if request.outcome is not None:
-            self._end(request.begin[0].number, request.outcome)
+            self._begin(spec, request.outcome, child_id)
         if request.group is not None:
             for item in _items(request.group):
                 self._queued[item.step] = _QueuedCall(request.group, item, int(request.has_failed))
-        if request.awaits:
+        if request.awaits and not self._is_outdated:
             self._waits += 1
-            if not self._settle(request.awaits, request.after):
+            if not self._settle(request.awaits, request.after) and not self._is_outdated:
                 self._awaited = request.awaits
                 return StepReply(must_exit=True)
             if self._waits.bit_count() == 1:
                 return StepReply(must_exit=True)
-        changed = self._changes[request.after :]
-        return StepReply(tuple(step for step in changed if self._steps[step.spec.number] is step))
+        if self._is_outdated:
+            return StepReply(must_exit=True)
+        return self._changes_after(request.after)
+
+    def _changes_after(self, order: int) -> StepReply:
+        changed = (step for step in self._changes[order:] if self._steps[step.spec.number] is step)
+        return StepReply(tuple(changed), cancel_order=self._cancel_order)
+
+    def _start(self, spec: JobSpec) -> Child | None:
+        group = spec.groups[0]
+        function = self._function_of(group)
+        if spec.durable:
+            return self._masters.start_child(spec, EagerCall(function, b""), _items(group)[0])
+        (item,) = msgpack.decode(group.items[0])
+        return self._masters.start_child(spec, EagerCall(function, pickle.dumps(msgpack.decode(item.data))), None)
+
+    def _begin(self, spec: StepSpec, outcome: Outcome | None, child_id: str) -> None:
+        if spec.kind == CANCEL:
+            self._cancel_step(spec.needs[0])
+        elif spec.kind == CONTINUE:
+            self._end_round(spec.needs)
+            spec = spec.for_next_round()
+        elif spec.kind == END and outcome == JOB_CANCELED:
+            self.outcome, self._is_outdated = outcome, True
+        self._open[spec.number] = None
+        self._record(Step(spec, 0, self._masters.now_ms, 1, child_id=child_id))
+        if outcome is not None or spec.kind in (CANCEL, START):
+            self._end(spec.number, outcome or Outcome())
+
+    def _cancel_step(self, number: int) -> None:
+        if number in self._children and self._children[number].outcome is not None:
+            return
+        if number in self._children:
+            self._masters.cancel(self._children.pop(number).spec.id)
+        if number in self._open:
+            self._queued.pop(number, None)
+            self._end(number, FUTURE_CANCELED)
+
+    def _end_round(self, unreceived: tuple[int, ...]) -> None:
+        for number in sorted(unreceived, reverse=True):
+            step = self._steps[number]
+            if step.outcome is not None:
+                self._signals[step.spec.name].appendleft((step.arrival, step.outcome))
+        self._steps, self._changes, self._open = {}, [], {}
+        self._is_outdated = True
 
     def _settle(self, awaited: int, after: int) -> bool:
-        """Let steps end until the awaited one has ended, or with ANY, until one has ended after the order `after`.
-
-        Time is skipped only if no signal could arrive first, because the test has yet to send it.
-        """
-        while True:
+        """Run the ready steps. Return whether the awaited one has ended, or with ANY, one after the order `after`."""
+        known = -1
+        while known != len(self._changes):
+            known = len(self._changes)
             self._run_ready_steps()
-            if awaited == ANY and any(step.outcome for step in self._changes[after:]):
-                return True
-            if awaited != ANY and awaited not in self._open:
-                return True
-            is_sleeping = awaited != ANY and self._steps[awaited].spec.kind == SLEEP
-            if (self._children or self.awaited_signals()) and not is_sleeping:
-                return False
-            if not self.skip_timer():
-                return False
+            for number in list(self._open):  # last, because calls take no time
+                due_at_ms = self._steps[number].due_at_ms
+                if due_at_ms is not None and due_at_ms <= self._masters.now_ms:
+                    self._end(number, Outcome())
+        if awaited == ANY:
+            return any(step.outcome for step in self._changes[after:])
+        return awaited not in self._open
 
     def _run_ready_steps(self) -> None:
         """A step needs only earlier steps, so one pass is enough."""
@@ -219,7 +321,8 @@ class EagerWorkflow:
                 self._end(number, outcome, arrival)
             elif number in self._children and (of_child := self._children[number].outcome) is not None:
                 del self._children[number]
-                self._end(number, of_child)
+                was_canceled = self._steps[number].order < self._cancel_order
+                self._end(number, JOB_CANCELED if was_canceled else of_child)
             elif number in self._queued and self._open.keys().isdisjoint(spec.needs):
                 self._end(number, self._run_call(self._steps[number], self._queued.pop(number)))
 
@@ -244,7 +347,7 @@ class EagerWorkflow:
     def _end(self, number: int, outcome: Outcome, arrival: int = 0) -> None:
         del self._open[number]
         outcome = replace(outcome, data=self._store.keep(self._store.read(outcome.data)))
-        self._record(replace(self._steps[number], outcome=outcome, ended_at_ms=self._clock_ms, arrival=arrival))
+        self._record(replace(self._steps[number], outcome=outcome, ended_at_ms=self._masters.now_ms, arrival=arrival))
 
     def _record(self, step: Step) -> None:
         step = replace(step, order=len(self._changes) + 1)

@@ -119,7 +119,7 @@ def test_a_future_is_replaced_by_its_value_or_passes_on_its_error(client: tiflow
 
     assert total.result(0) == 111
     assert type(failed.exception(0)) is ZeroDivisionError
-    assert type(after_canceled.exception(0)) is tiflow.Canceled
+    assert type(after_canceled.exception(0)) is tiflow.errors.CallCanceled
     assert start(client, partial(divmod, total), parts[1]).result() == (11, 1)
 
 

@@ -116,7 +116,7 @@ def check_backend():
     later = count_orders.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
     assert count_orders.get_result(later.id).status == "READY"
     tiflow.connect().job(later.id).cancel()
-    assert finished(later).errors[0].exception_class is tiflow.Canceled
+    assert finished(later).errors[0].exception_class is tiflow.errors.CallCanceled
 
     for id in ("missing", "", "no id/" * 999, query.start().id):
         with pytest.raises(TaskResultDoesNotExist):

@@ -122,6 +122,7 @@ def test_a_delayed_job_waits_until_the_test_skips_time(tiflow_eager):
 def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):
     job = order.start(100_000)
     assert job.info().state == "running"
+    tiflow_eager.skip_time("3d")
     tiflow_eager.job("child").signal("approved", "yes")
     assert job.result(timeout=0) == (100_000, 2, [1.5, "yes"])
     assert approval.start(1).result() == "expired"

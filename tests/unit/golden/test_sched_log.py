@@ -142,7 +142,23 @@ from tiflow.spec.model import (
     Ulimits,
 )
 from tiflow.spec.record import Record
-from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Need, Outcome, StepSpec
+from tiflow.spec.steps import (
+    ANY,
+    CALL,
+    CANCEL,
+    CANCELED,
+    CONTINUE,
+    END,
+    FORCE,
+    JOB,
+    JOB_CANCELED,
+    SIGNAL,
+    SLEEP,
+    START,
+    Need,
+    Outcome,
+    StepSpec,
+)
 
 #: the records in the tables of a snapshot, and its head
 STORED = (Head, Job, Group, Placement, Ended, Retry, ResultRow, *(table.record for table in PLAIN_TABLES.values()))
@@ -748,6 +764,30 @@ class Recorder:
         self.propose(*cancels, PruneJobs(state.revision, ((uid, job.mod_revision),)), *parts)
         self.propose(RetryTasks("durable", "again"), *cancels)
         assert not any(state.jobs[id].closed for id in ("durable", "child"))
+        self.loop_and_cancel(replace(spec, id="loop"), on)
+
+    def loop_and_cancel(self, spec: JobSpec, on: tuple[str, int]) -> None:
+        """A workflow starts a job, cancels a future, continues as new, and is canceled twice."""
+        state = self.machine.state
+        spec = replace(spec, groups=(replace(spec.groups[0], grace_ms=3_600_000),))
+        self.propose(SubmitJob(spec, "loop", self.now_ms))
+        uid, own = state.jobs["loop"].uid, state.next_placement
+        self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
+        for command in (
+            RecordSteps(own, begin=(StepSpec(1, START, "g"),), child=replace(spec, id="started")),
+            RecordSteps(own, begin=(StepSpec(2, CALL, "f"),), group=replace(spec.groups[0], name="f-2")),
+            RecordSteps(own, begin=(StepSpec(3, CANCEL, FORCE, needs=(2,)),)),
+            RecordSteps(own, begin=(StepSpec(4, SIGNAL, "go"),)),
+            SendSignal("loop", uid, "one", "go", b"\x01"),
+            RecordSteps(own, begin=(StepSpec(5, CONTINUE, needs=(4,)),), outcome=Outcome(b"arguments")),
+            TaskEvents(*on, (TaskEvent(own, 0, 1, "released"),)),
+            CancelJob("loop"),
+            PlaceTasks((Place(uid, "master", 0, 1, 2, *on),)),
+            RecordSteps(own + 1, begin=(StepSpec(2, CANCELED, round=1, is_cleanup=True),), outcome=JOB_CANCELED),
+            CancelJob("loop", force=True),
+        ):
+            self.propose(command, command)
+        assert list(state.steps.of(uid).steps) == [1, 2]
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

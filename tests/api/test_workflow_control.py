@@ -1,0 +1,218 @@
+"""Canceling workflows and their futures, timers, `start` and `continue_as_new`, on a cluster and in eager mode."""
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.calls import steps_of
+from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.work.durable import Basket, note, run, same, wait_for
+from tiflow.errors import FailedPrecondition
+from tiflow.testing import eager
+
+LONG_S = 60 * SLOWDOWN
+CLUSTER = pytest.param("cluster", marks=pytest.mark.tier(2))
+only_on_a_cluster = pytest.mark.parametrize("client", [CLUSTER], indirect=True)
+
+
+@pytest.fixture(params=["eager", CLUSTER], autouse=True)
+def client(request: pytest.FixtureRequest) -> Iterator[tiflow.Client]:
+    if request.param == "eager":
+        connection = eager()
+    else:
+        connection = tiflow.connect(request.getfixturevalue("cluster").master_addrs)
+    with connection as connected:
+        yield connected
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Path:
+    (tmp_path / "log").touch()
+    return tmp_path / "log"
+
+
+def names(log: Path) -> list[str]:
+    return log.read_text().split()[::2]
+
+
+def noted(log: Path, *expected: str) -> None:
+    eventually(lambda: set(expected) <= set(names(log)), within_s=30)
+
+
+def test_a_canceled_workflow_and_its_child_clean_up_once_and_end_as_canceled(log: Path):
+    def child():
+        try:
+            note(log, "child")
+            tiflow.sleep("1h")
+        finally:
+            note(log, "child-returned")
+
+    def train():
+        future = run.submit(child)
+        try:
+            with suppress(Exception):
+                note(log, "rented")
+                tiflow.signal("never").result()
+        except tiflow.Canceled:
+            tiflow.wait([future])
+            note.submit(log, f"returned-{future.cancelled()}").result()
+        return "swallowed"
+
+    job = run.start(train)
+    noted(log, "child", "rented")
+    job.cancel()
+    job.cancel()
+
+    with pytest.raises(Exception, match="was canceled") as raised:
+        job.result(LONG_S)
+    assert isinstance(raised.value, tiflow.Canceled)
+    assert names(log)[2:] == ["child-returned", "returned-True"]
+
+
+def test_force_skips_the_cleanup_and_grace_limits_it(log: Path):
+    def stubborn(name):
+        try:
+            note(log, name)
+            tiflow.sleep("1h")
+        finally:
+            note(log, f"{name}-cleans")
+            tiflow.signal("never").result()
+
+    forced, late = run.start(stubborn, "forced"), run.start(stubborn, "late")
+    brief = run.options(grace=0.2).start(stubborn, "brief")
+    noted(log, "forced", "late", "brief")
+    forced.cancel(force=True)
+    brief.cancel()
+    late.cancel()
+    noted(log, "late-cleans")
+    assert late.info().state == "canceling"
+    late.cancel(force=True)
+
+    assert {job.wait(LONG_S).state for job in (forced, late, brief)} == {"canceled"}
+    assert "forced-cleans" not in names(log)
+
+
+@only_on_a_cluster
+def test_running_steps_stop_before_the_cleanup_which_has_other_keys(log: Path, tmp_path: Path):
+    @tiflow.task
+    def book(name):
+        (tmp_path / name).write_text(tiflow.current().key)
+        try:
+            note(log, name)
+            wait_for(log if name == "refund" else tmp_path / "gate")
+        finally:
+            note(log, f"{name}-ended")
+
+    def order():
+        try:
+            same.submit(book.submit("submitted"))
+            book("inline")
+        finally:
+            book("refund")
+            raise LookupError("a bug")
+
+    job = run.start(order)
+    noted(log, "submitted", "inline")
+    job.cancel()
+
+    assert job.wait(LONG_S).state == "canceled"
+    assert names(log)[4:] == ["refund", "refund-ended"]
+    assert len({(tmp_path / name).read_text() for name in ("submitted", "inline", "refund")}) == 3
+    assert "has not finished cleaning up: LookupError: a bug" in str(job.history())
+    with pytest.raises(FailedPrecondition, match="has begun to undo its work"):
+        job.retry()
+
+
+@only_on_a_cluster
+def test_a_retry_continues_a_canceled_workflow_that_has_undone_nothing(log: Path, tmp_path: Path):
+    job = run.start(lambda: [wait_for.submit(tmp_path / "gate", 7), note(log, "first")][0].result())
+    eventually(lambda: len(steps_of(job).steps) == 2, within_s=30)
+    job.cancel()
+    assert job.wait(LONG_S).state == "canceled"
+    (tmp_path / "gate").touch()
+    job.retry()
+
+    assert job.result(LONG_S) == 7
+    assert names(log) == ["first"]
+
+
+def test_waiting_runs_no_finally_block_and_no_exit_method(log: Path):
+    def waits():
+        with ExitStack() as stack:
+            stack.callback(note.function, log, "exit")
+            try:
+                tiflow.sleep(0.3)
+            finally:
+                note.function(log, "finally")
+
+    run.start(waits).result(LONG_S)
+    assert names(log) == ["finally", "exit"]
+
+
+def test_a_workflow_waits_for_the_first_of_several_things_and_cancels_the_others(log: Path):
+    def review():
+        reminder, rejected = tiflow.timer("1d"), tiflow.signal("reject")
+        others = [note.submit(log, "reminded", reminder), run.submit(tiflow.sleep, "1d"), reminder]
+        (first,) = tiflow.wait([*others, tiflow.signal("approve"), rejected], None, "FIRST_COMPLETED").done
+        canceled = [future.cancel() for future in others]
+        short = tiflow.timer(0.1)
+        return first.result(), canceled, type(others[0].exception()).__name__, same(short), short.cancel()
+
+    job = run.start(review)
+    job.signal("reject", "too dear")
+
+    assert job.result(LONG_S) == ("too dear", [True] * 3, "CallCanceled", None, False)
+    assert not names(log)
+
+
+@only_on_a_cluster
+def test_only_force_cancels_a_running_step(tmp_path: Path):
+    def hang():
+        try:
+            (tmp_path / "started").touch()
+            wait_for(tmp_path / "gate")
+        finally:
+            (tmp_path / "stopped").touch()
+
+    def impatient():
+        future = tiflow.task(hang).submit()
+        wait_for(tmp_path / "started")
+        return future.cancel(), future.cancel(force=True), wait_for(tmp_path / "stopped")
+
+    assert run.start(impatient).result(LONG_S) == (False, True, None)
+
+
+def test_a_loop_is_one_job_with_new_keys_in_each_round_and_loses_no_signal(log: Path):
+    def watch(keys, ballast):
+        if len(keys) == 4:
+            return len(set(keys)), [tiflow.signal("news").result() for _ in range(2)]
+        if not keys:
+            tiflow.signal("news").done()  # its step gets the first signal, but the function never receives it
+            note(log, "polled")
+            tiflow.signal("go").result()
+        tiflow.continue_as_new(watch, [*keys, tiflow.task(lambda: tiflow.current().key).submit()], ballast)
+
+    job = run.start(watch, [], os.urandom(100_000))
+    noted(log, "polled")
+    for name, value in ("news", 1), ("news", 2), ("go", None):
+        job.signal(name, value)
+
+    assert job.result(LONG_S) == (4, [1, 2])
+
+
+def test_started_jobs_start_once_and_outlive_the_workflow(client: tiflow.Client, log: Path):
+    def starter():
+        jobs = [run.start(lambda: tiflow.signal("go").result()), same.options(delay=0.1).start(same.submit(5))]
+        jobs += [same.start(Basket(["book"])), note.start(log, "once")]
+        tiflow.sleep(0.2)
+        return [job.id for job in jobs]
+
+    jobs = [client.job(id) for id in run.start(starter).result(LONG_S)]
+    jobs[0].signal("go", "alive")
+
+    assert tiflow.gather(jobs, LONG_S)[:3] == ["alive", 5, Basket(["book"])]
+    assert names(log) == ["once"]

@@ -1,0 +1,50 @@
+"""A stack of its own for the function of a workflow, which can then wait without running its `finally` blocks."""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+
+class Stack:
+    """Runs a function in a thread, but only while the test is in `run`. A paused stack may never be continued."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  #: None ends `run`
+        self._turn = threading.Semaphore(0)
+        self._end: Future[None] = Future()
+        main = partial(copy_context().run, self._main, function)
+        threading.Thread(target=main, name="tiflow-workflow", daemon=True).start()
+
+    def run(self) -> None:
+        """Continue the function until it pauses or ends. Raises its exception."""
+        self._turn.release()
+        for request in iter(self._requests.get, None):
+            request()
+        if self._end.done():
+            self._end.result()
+
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Make a call in the thread of the test, which has its database transaction."""
+        future: Future[Any] = Future()
+        self._requests.put(partial(_resolve, future, partial(function, *args)))
+        return future.result()
+
+    def pause(self) -> None:
+        self._requests.put(None)
+        self._turn.acquire()
+
+    def _main(self, function: Callable[[], None]) -> None:
+        self._turn.acquire()
+        _resolve(self._end, function)
+        self._requests.put(None)
+
+
+def _resolve(future: Future[Any], function: Callable[[], Any]) -> None:
+    try:
+        future.set_result(function())
+    except BaseException as error:  # noqa: BLE001  the other thread raises it
+        future.set_exception(error)
