@@ -194,7 +194,7 @@ def test_a_loop_is_one_job_with_new_keys_in_each_round_and_loses_no_signal(log: 
             tiflow.signal("news").done()  # its step gets the first signal, but the function never receives it
             note(log, "polled")
             tiflow.signal("go").result()
-        tiflow.continue_as_new(watch, [*keys, tiflow.task(lambda: tiflow.current().key).submit()], ballast)
+        return tiflow.continue_as_new(watch, [*keys, tiflow.task(lambda: tiflow.current().key).submit()], ballast)
 
     job = run.start(watch, [], os.urandom(100_000))
     noted(log, "polled")
