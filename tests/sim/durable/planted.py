@@ -18,7 +18,27 @@ _RETRIES = {"retry": 0.06, "cancel": 0.004}
 _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
 _LIMITS = {"limits": True}
+_CANCELS = {"cancel": 0.03, "kill": 0.02}
 PLANTS = {
+    "canceled-not-recorded": Plant(
+        (Edit(Ledger, "check_canceled", "if known is None:", "if False:"),), changes=_CANCELS, seeds=(0,)
+    ),
+    "canceled-too-early": Plant(
+        (Edit(Ledger, "check_canceled", "self.count < self._recorded", "False"),), changes=_CANCELS, seeds=(0,)
+    ),
+    "canceled-swallowed": Plant(
+        (Edit(Replay, "finish", "self.ledger.has_raised", "False"),), changes=_CANCELS, seeds=(0,)
+    ),
+    "cleanup-beside-calls": Plant(
+        (Edit(Replay, "begin", "if ledger.cancel_order:", "if False:"),), changes=_CANCELS, seeds=(0,)
+    ),
+    "children-not-canceled": Plant((Edit(jobs, "cancel", "steps.open_steps()", "()"),), changes=_CANCELS, seeds=(0,)),
+    "old-replay-goes-on": Plant((Edit(jobs, "cancel", "state.next_placement", "0"),), changes=_CANCELS, seeds=(0,)),
+    "round-repeats-keys": Plant((Edit(Replay, "begin", "1, first.spec.round", "1, 0"),), changes=_KILLS, seeds=(0,)),
+    "round-keeps-groups": Plant((Edit(steps, "begin_round", "groups[1:]", "()"),), changes=_KILLS, seeds=(0,)),
+    "round-loses-signals": Plant(
+        (Edit(steps, "_carry_signals", "is_taken=False", "is_taken=True"),), changes={"signal": 0.1}, seeds=(0,)
+    ),
     "rate-forgets-grants": Plant(
         (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
     ),

@@ -74,7 +74,7 @@ def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
             "cancel": lambda: [rng.randrange(2), rng.random() < 0.5],
             "start": lambda: [next(blocks)],
             "guard": lambda: [next(blocks), next(blocks), rng.random() < 0.7],
-            "renew": lambda: [next(blocks) + next(blocks)],
+            "renew": lambda: [next(blocks) + next(blocks), rng.choice((None, *SIGNALS))],
             "attempt": lambda: [*blocks, rng.random() < 0.3],
         }
         return [name, *arguments.get(name, list)()]
@@ -249,7 +249,12 @@ class _Run:
             if raises_again:
                 raise
 
-    def renew(self, program: list[Any]) -> None:
+    def renew(self, program: list[Any], signal: str | None) -> None:
+        """With `signal`, this round may leave a step that holds a signal, which the next round must receive."""
+        if signal:
+            self.race([signal], [], 0, needs_all=False)
+            self.sleep(5)
+            program = [["signal", signal, None], *program]
         tiflow.continue_as_new(program, f"{self._name}/next")
 
     def fail(self) -> None:

@@ -37,7 +37,7 @@ def test_schedules_make_progress_and_violate_no_invariant():
 
     for what in ("repeated effects", "suspended", "signal ended", "job ended", "failures repeated", "unarchived"):
         assert counts[what] >= 5, counts
-    for what in ("restores", "moves", "rebuilds", "empty starts", "effects after a loss"):
+    for what in ("restores", "moves", "rebuilds", "empty starts", "effects after a loss", "rounds"):
         assert counts[what] >= 3, counts
     assert counts["finished"] >= 15, counts
 

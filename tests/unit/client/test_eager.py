@@ -3,8 +3,11 @@
 import asyncio
 import subprocess
 import sys
+import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 
@@ -126,6 +129,43 @@ def test_workflows_have_steps_children_signals_and_timeouts(tiflow_eager):
     tiflow_eager.job("child").signal("approved", "yes")
     assert job.result(timeout=0) == (100_000, 2, [1.5, "yes"])
     assert approval.start(1).result() == "expired"
+
+
+def test_a_loop_follows_the_simulated_clock_and_calls_a_replaced_task():
+    @tiflow.workflow
+    def watch(day):
+        tiflow.sleep(datetime(2030, 1, day, tzinfo=UTC))
+        flaky(day)
+        tiflow.continue_as_new(day + 1)
+
+    with eager(now=datetime(2030, 1, 1, tzinfo=UTC)) as client:
+        fake = Mock(side_effect=[OSError, None, None])
+        client.replace(flaky, fake)
+        job = watch.start(2)
+        client.skip_time("23h")
+        assert not fake.called
+        client.skip_time("25h")
+        assert [call.args for call in fake.mock_calls] == [(2,), (2,), (3,)]
+        assert job.cancel().state == "canceled"
+    assert flaky(0) == 1
+
+
+def test_steps_run_in_the_thread_of_the_test_and_a_failed_cleanup_is_reported():
+    @tiflow.workflow
+    def careless():
+        try:
+            assert echo(1) == echo.submit(1).result() == threading.main_thread().ident
+            tiflow.sleep("1d")
+        except tiflow.Canceled:
+            divide(1, 0)
+
+    def cancel():
+        with eager() as client:
+            client.replace(echo, lambda value: threading.get_ident())
+            careless.start().cancel()
+
+    with pytest.raises(AssertionError, match=r"never retrieved.*ZeroDivisionError"):
+        cancel()
 
 
 def test_importing_is_cheap():

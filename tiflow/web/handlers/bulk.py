@@ -15,7 +15,7 @@ from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters
 
 JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20
 BULK_S_MAX = ANSWER_S_MAX - 5  #: then it answers with what it has done
-_ORDERS: dict[str, Any] = {"cancel": api.CancelJob, "pause": api.PauseJob, "resume": api.ResumeJob}
+_ORDERS: dict[str, Any] = {"pause": api.PauseJob, "resume": api.ResumeJob}
 
 
 class Bulk(Parameters, frozen=True):
@@ -26,6 +26,7 @@ class Bulk(Parameters, frozen=True):
     filter: JobFilter | None = None
     expect: api.Count | None = None
     reason: api.Text = ""
+    force: bool = False  #: for cancel: whether workflows end without cleaning up
 
 
 class BulkResult(Struct, frozen=True):
@@ -65,6 +66,8 @@ async def change_jobs(call: Call) -> BulkResult:
                 request = api.DeleteJob(id, uid)
             elif bulk.action == "retry":
                 request = api.RetryJob(id, call.token(), uid=uid)
+            elif bulk.action == "cancel":
+                request = api.CancelJob(id, bulk.reason, uid, bulk.force)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
             errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")
