@@ -18,7 +18,7 @@ _RETRIES = {"retry": 0.06, "cancel": 0.004}
 _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
 _LIMITS = {"limits": True}
-_CANCELS = {"cancel": 0.03, "kill": 0.02}
+_CANCELS = {"cancel": 0.02, "kill": 0.02, "guards": True}
 PLANTS = {
     "canceled-not-recorded": Plant(
         (Edit(Ledger, "check_canceled", "if known is None:", "if False:"),), changes=_CANCELS, seeds=(0,)
