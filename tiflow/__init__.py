@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from tiflow.client.shipping.refs import Ref
     from tiflow.errors import Canceled, NotFound, RemoteError, TaskFailed, TiflowError
     from tiflow.python.future import Future
+    from tiflow.python.scheduled import SCHEDULED
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0.dev0"
 __all__ = [
+    "SCHEDULED",
     "Canceled",
     "Client",
     "Future",
@@ -78,6 +80,7 @@ _MODULES = {
     "NotFound": "tiflow.errors",
     "Ref": "tiflow.client.shipping.refs",
     "RemoteError": "tiflow.errors",
+    "SCHEDULED": "tiflow.python.scheduled",
     "Task": "tiflow.sdk.task",
     "TaskFailed": "tiflow.errors",
     "TiflowError": "tiflow.errors",

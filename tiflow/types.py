@@ -16,6 +16,7 @@ from tiflow.views.diagnosis import Diagnosis, Finding
 from tiflow.views.events import ClusterEvent
 from tiflow.views.overview import Alert, ClusterOverview, Dashboard, Problem
 from tiflow.views.records import (
+    BackfillInfo,
     CheckpointInfo,
     ExecutorInfo,
     Explanation,
@@ -29,6 +30,7 @@ from tiflow.views.records import (
     MasterInfo,
     MemberInfo,
     MemberReply,
+    PeriodInfo,
     Progress,
     ProjectInfo,
     RunInfo,
@@ -45,6 +47,7 @@ __all__ = [
     "Attempt",
     "AuditCheck",
     "AuditLine",
+    "BackfillInfo",
     "Change",
     "CheckpointInfo",
     "ClusterEvent",
@@ -76,6 +79,7 @@ __all__ = [
     "MemberInfo",
     "MemberReply",
     "Options",
+    "PeriodInfo",
     "PlacedTask",
     "Principal",
     "Problem",

@@ -28,7 +28,7 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     assert len(times) == 3
     assert all(" 02:30:00 CE" in time or " 03:00:00 CE" in time for time in times)
 
-    run = cluster.cli("schedule", "trigger", "nightly", check=True).stdout.strip()
+    run = cluster.cli("job", "run", "-d", "--schedule", "nightly", check=True).stdout.strip()
     assert run.startswith("nightly-")
     assert cluster.cli("job", "wait", run).returncode == 0
     assert cluster.cli("schedule", "pause", "nightly", check=True).stdout == "schedule nightly is paused\n"
@@ -51,7 +51,7 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     words = ["--cron", "* * * * * *", "--paused", str(tmp_path / "job.toml")]
     cluster.cli("deploy", "--id", "inbox", *words, check=True)
     monday.unlink()
-    assert "no file matches" in cluster.cli("schedule", "trigger", "inbox", check=True).stderr
+    assert "no file matches" in cluster.cli("job", "run", "-d", "--schedule", "inbox", check=True).stderr
     empty = client.schedules.get("inbox").runs[0]
     tuesday.touch()
 

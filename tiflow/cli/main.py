@@ -30,7 +30,8 @@ COMMANDS = {
         "job": ("job:job", "Run, inspect and manage jobs."),
         "deploy": ("schedules.deploy:deploy", "Deploy an app, or a job file with a schedule."),
         "app": ("schedules.app:app", "Inspect, roll back and delete apps."),
-        "schedule": ("schedules.schedule:schedule", "Inspect, pause and trigger schedules."),
+        "schedule": ("schedules.schedule:schedule", "Inspect, pause and delete schedules."),
+        "backfill": ("schedules.backfill:backfill", "Start the runs of a schedule for past times."),
         "limit": ("access.limit:limit", "List, change and pause limits on concurrency and rate."),
     },
     "Watch the cluster": {

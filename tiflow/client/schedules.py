@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from datetime import date
 from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
@@ -11,7 +13,7 @@ from tiflow.base.arguments import check_type
 from tiflow.base.startup import Deferred
 from tiflow.client.connection import Connection
 from tiflow.client.job import Job
-from tiflow.errors import NotFound
+from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
@@ -41,9 +43,11 @@ class Schedules:
     def create(
         self,
         name: str,
-        spec: JobSpec,
+        spec: JobSpec | str,
         cron: str,
         *,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
         timezone: str = "UTC",
         overlap: str = "skip",
         missed: str = "skip",
@@ -61,8 +65,10 @@ class Schedules:
 
         Args:
             name: Name of the schedule.
-            spec: Description of the job. Its id is ignored.
+            spec: Description of the job, whose id is ignored, or a deployed function as ``"APP/FUNCTION"``.
             cron: Cron expression with five fields, or with six fields, of which the first is the second.
+            args: Positional arguments of the function, as JSON values that its type hints convert.
+            kwargs: Keyword arguments of the function, likewise.
             timezone: Name of the time zone in which `cron` is evaluated.
             overlap: What to do if the previous run has not ended: "skip" the new run, "allow" both, or "replace" the
                 previous run, which is canceled.
@@ -81,6 +87,13 @@ class Schedules:
             AlreadyExists: Another schedule has the same name, and `replace` is not set.
         """
         check_type("name", name, str)
+        function = ""
+        if isinstance(spec, str):
+            if on_failure or on_success:
+                raise InvalidArgument("on_failure and on_success of a deployed function belong in its decorator")
+            function, spec = spec, JobSpec(name, ())
+        elif args or kwargs:
+            raise InvalidArgument('args and kwargs need a deployed function; pass "APP/FUNCTION" instead of a job')
         check_type("spec", spec, JobSpec)
         spec = job_file.with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         request = api.CreateSchedule(
@@ -97,6 +110,11 @@ class Schedules:
             ),  # generated once, so that a repeated request finds the same schedule
             dry_run=dry_run,
         )
+        if function:
+            from tiflow.spec.deployed.json_arguments import json_text  # most commands do not need it
+
+            arguments = api.JsonArguments(json_text([list(args), dict(kwargs or {})]).encode())
+            return self._masters.call(structs.replace(request, function=function, arguments=arguments))
         upload = self._client._new_upload(request.spec.project, dry_run=dry_run)
         with shipping.shipped(request.spec, upload, name) as spec:
             return self._masters.call(structs.replace(request, spec=spec))
@@ -122,7 +140,49 @@ class Schedules:
         self._masters.call(api.DeleteSchedule(name=name), done_if=NotFound)
 
     def trigger(self, name: str) -> Job[Any]:
-        """Start a run now, even if another one has not ended or the schedule is paused. Raises NotFound."""
+        """Start a run now, even if the schedule is paused. The run follows the schedule's `overlap`.
+
+        Raises:
+            NotFound: There is no such schedule.
+            FailedPrecondition: `overlap` is "skip", and another run has not ended.
+        """
         with ids.submission_token() as token:
             job = self._masters.call(api.TriggerSchedule(name, token, self._client._clock.now_ms()))
         return Job(self._client, job.id, job.uid)
+
+    def backfill(
+        self,
+        name: str,
+        start: date | str,
+        end: date | str,
+        *,
+        concurrency: int = 1,
+        only: str | Sequence[str] = (),
+        dry_run: bool = False,
+    ) -> ScheduleInfo:
+        """Let the cluster start a run for each past time of a schedule, oldest first.
+
+        This returns at once, with the chosen times in `times_ms`. `get` shows the progress in `backfill`.
+
+        Args:
+            name: Name of the schedule.
+            start: The first date or time. Without an offset, it is in the time zone of the schedule.
+            end: The last date or time, which is included.
+            concurrency: Runs at a time. More than 1 needs a schedule whose `overlap` is "allow".
+            only: "failed", "missing" or both. By default, the times that have succeeded run again, too.
+            dry_run: Only check the request, and return the times.
+
+        Raises:
+            InvalidArgument: The range has no past time of the schedule, or more than 10,000.
+            FailedPrecondition: Another backfill has times left, or `concurrency` conflicts with `overlap`.
+        """
+        if isinstance(only, str):
+            only = only.split(",")
+        token = ids.new_uid(self._client._rng)
+        return self._masters.call(
+            api.StartBackfill(name, str(start), str(end), token, concurrency, tuple(only), dry_run)
+        )
+
+    def stop_backfill(self, name: str) -> ScheduleInfo:
+        """Start no more runs for the backfill of a schedule. Its active runs continue. Raises NotFound."""
+        return self._masters.call(api.StopBackfill(name))

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
+from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
@@ -75,6 +76,8 @@ class CurrentAttempt(NamedTuple):
     fence: int = 0
     step: int = 0  #: the number of the call among the steps of its workflow; 0 if the call is not a step
     task_index: int = 0  #: the index of the task in its group, for example of its item in a map
+    #: the time that the run of a schedule is for, in the time zone of the schedule; None in other jobs
+    scheduled_at: datetime | None = None
 
     def report(self, done: float, total: float | None = None, message: str = "") -> None:
         """Tell the cluster how far this attempt is. `Job.info`, the command line and the dashboard show the newest

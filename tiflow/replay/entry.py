@@ -18,6 +18,7 @@ from tiflow.python import calls, running
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import workflow_runner
 from tiflow.python.running import Attempt, CurrentAttempt, Process
+from tiflow.python.scheduled import scheduled_at
 from tiflow.python.workflows import Arguments
 from tiflow.replay.data import Store
 from tiflow.replay.ledger import ask
@@ -48,7 +49,9 @@ def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], it
     try:
         replay = Replay(process, attempt, store)
         job_id = task_variables().get("TIFLOW_JOB_ID", "")
-        running.set_current(CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence))
+        running.set_current(
+            CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence, scheduled_at=scheduled_at())
+        )
         workflow_runner.set(replay)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)

@@ -9,6 +9,7 @@ from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, Process
+from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
 from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
@@ -42,7 +43,7 @@ def perform(
     key = derive_key(attempt.job_key, path)
     outer, variables = running.current(), task_variables()
     job_id, index = variables.get("TIFLOW_JOB_ID", ""), int(variables.get("TIFLOW_INDEX", "0"))
-    running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index))
+    running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index, scheduled_at()))
     try:
         args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
         with ExitStack() as stack:

@@ -31,7 +31,8 @@ def work_of(attempt: Attempt, function: Callable[..., Any]) -> Python:
 
 def group_of_steps(master: GroupSpec, work: Python, options: Mapping[str, Any]) -> GroupSpec:
     """Return a group without tasks for checked options. Raises InvalidArgument."""
-    return dependent_group(master, replace(work, code=b""), options)  # the leader adds the code
+    group = dependent_group(master, replace(work, code=b""), options)  # the leader adds the code
+    return replace(group, scheduled=master.scheduled)
 
 
 def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -> JobSpec:
@@ -50,6 +51,7 @@ def child(attempt: Attempt, workflow: Function, item: Arguments, id: str = "") -
         own = {name: given[name] for name in workflow.caller_options if name in given}
         call = recorded(Call(), workflow.caller_options, own)
     group = dependent_group(attempt.spec, replace(work, deployed=""), given)
+    group = replace(group, scheduled=attempt.spec.scheduled)
     spec = job_spec((with_items(group, MASTER_GROUP, [item]),), given, open=True, call=call)
     if id:
         check_starts_at_once(spec, "a child workflow", "call tiflow.sleep first, or start the workflow in a task")

@@ -575,6 +575,8 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     paused: bool | None = None  #: None: a schedule that is replaced stays paused if it is
     replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
     dry_run: bool = False  #: only return the schedule as it would be, with its next times
+    function: Text = ""  #: APP/FUNCTION that the runs call; then `spec` only names the project
+    arguments: JsonArguments = JsonArguments(b"[[], {}]")  #: of `function`
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):
@@ -606,8 +608,26 @@ class DeleteSchedule(Request[None], frozen=True):
     name: Text
 
 
+class StartBackfill(Request[ScheduleInfo], frozen=True):
+    """Start the runs for past times of a schedule. `times_ms` of the reply has the chosen times."""
+
+    right = Right(SUBMITTER, schedule="name")
+    name: Text
+    start: Text  #: the first date or time in ISO 8601, by default in the time zone of the schedule
+    end: Text  #: the last date or time
+    token: Text
+    concurrency: Count = 1
+    only: tuple[Text, ...] = ()  #: "failed", "missing" or both; by default all times run
+    dry_run: bool = False
+
+
+class StopBackfill(Request[ScheduleInfo], frozen=True):
+    right = Right(SUBMITTER, schedule="name")
+    name: Text
+
+
 class TriggerSchedule(Request[JobInfo], frozen=True):
-    """Start a run now, even if another one has not ended."""
+    """Start a run now, if `overlap` of the schedule allows that."""
 
     right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text

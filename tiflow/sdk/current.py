@@ -9,6 +9,7 @@ from typing import Any
 from tiflow.base.task_variables import task_variables
 from tiflow.python import running
 from tiflow.python.running import CurrentAttempt
+from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.keys import derive_key
 
 #: during a plain call of a task outside the cluster: its description, once the task has asked for it
@@ -29,7 +30,7 @@ def current() -> CurrentAttempt:
         task = env.get("TIFLOW_ITEM_KEY") or index
         key = derive_key(env["TIFLOW_JOB_KEY"], "task", env["TIFLOW_GROUP"], task)
         return CurrentAttempt(
-            env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index
+            env["TIFLOW_JOB_ID"], int(env["TIFLOW_ATTEMPT"]), key, int(env["TIFLOW_FENCE"]), 0, index, scheduled_at()
         )
     if running.is_shared:
         raise RuntimeError(

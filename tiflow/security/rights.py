@@ -137,6 +137,8 @@ RIGHTS: Final = {
     "POST /api/v1/schedules/{name}/pause": _SUBMIT,
     "POST /api/v1/schedules/{name}/resume": _SUBMIT,
     "POST /api/v1/schedules/{name}/trigger": _SUBMIT,
+    "POST /api/v1/schedules/{name}/backfill": _SUBMIT,
+    "DELETE /api/v1/schedules/{name}/backfill": _SUBMIT,
     "GET /api/v1/limits": _VIEW,
     "POST /api/v1/limits": _SUBMIT,
     "GET /api/v1/projects": _VIEW,

@@ -93,8 +93,8 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
 
 
 def schedule_of(job_id: str) -> str:
-    """Return the name in an id that has the form of `run_id`; "" for other ids."""
-    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z", job_id)
+    """Return the name in an id that has the form of `run_id`, perhaps followed by `_2`; "" for other ids."""
+    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z(_\d+)?", job_id)
     return found[1] if found else ""
 
 
@@ -108,6 +108,30 @@ def run_id(schedule: str, at_ms: Millis) -> str:
 def show_local(at_ms: Millis, timezone: str) -> str:
     """Format a time in a time zone: `2026-11-25 02:30:00 CET`."""
     return f"{datetime.fromtimestamp(at_ms / 1_000, _zone(timezone)):%Y-%m-%d %H:%M:%S %Z}"
+
+
+def iso_local(at_ms: Millis, timezone: str) -> str:
+    """Format a time in a time zone: `2026-11-25T02:30:00+01:00`."""
+    return datetime.fromtimestamp(at_ms // 1_000, _zone(timezone)).isoformat()
+
+
+def parse_period(text: str, timezone: str) -> tuple[Millis, Millis]:
+    """Return the period [start, stop) of a whole date, or of a single time, which is local unless it has an offset.
+
+    Raises:
+        InvalidArgument: The text is not in ISO 8601, or its year is out of range.
+    """
+    try:
+        start = datetime.fromisoformat(text)
+    except ValueError:
+        raise InvalidArgument(f'"{text[:80]}" is not a date; write 2026-11-25 or 2026-11-25T02:30') from None
+    if not _EPOCH.year < start.year < date.max.year:
+        raise InvalidArgument(f'"{text[:80]}": the year must be between 1971 and 9998')
+    start = start.replace(tzinfo=start.tzinfo or _zone(timezone))
+    start_ms = int(start.timestamp() * 1_000)
+    if len(text) > len("2026-11-25"):
+        return start_ms, start_ms + 1
+    return start_ms, int((start + timedelta(days=1)).timestamp() * 1_000)
 
 
 class _Times:

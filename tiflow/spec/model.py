@@ -355,6 +355,16 @@ class Cause(Record, frozen=True):
     ended_at_ms: Millis = 0
 
 
+class ScheduledTime(Record, frozen=True):
+    """The time that a run of a schedule is for. The steps, children and follow-ups of the run inherit it."""
+
+    local: Annotated[str, Length(1, TOKEN_CHARS_MAX)]  #: in ISO 8601, with the offset of `timezone`
+    timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
+    run_id: str = ""
+    at_ms: Millis = 0  #: the same time; 0 for a run that was started by hand
+    until_ms: Millis = 0  #: the following time of the schedule
+
+
 class GroupSpec(Record, frozen=True):
     """A group of `count` tasks with the same description. A group without tasks succeeds at once."""
 
@@ -399,6 +409,7 @@ class GroupSpec(Record, frozen=True):
     limits: tuple[LimitUse, ...] = ()
     #: async calls that may share one worker process, its slot and its `resources`
     calls_per_worker: Annotated[int, Between(1, CALLS_PER_WORKER_MAX)] = 1
+    scheduled: ScheduledTime | None = None  #: set by the schedule that starts the job
 
     @property
     def threads(self) -> int:
@@ -492,6 +503,11 @@ class JobSpec(Record, frozen=True):
     start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
     #: a submission joins the job of its project that has this key and has not ended, if there is one; "": none
     unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
+
+    @property
+    def scheduled(self) -> ScheduledTime | None:
+        """The time that the job is for, if a schedule has started it."""
+        return self.groups[0].scheduled if self.groups else None
 
     @property
     def framework(self) -> bool:

@@ -1,4 +1,4 @@
-"""The placeholders `{item}` and `{index}` of commands.
+"""The placeholders `{item}`, `{index}`, `{scheduled_at}` and `{scheduled_date}` of commands.
 
 An item is data. In the script of `sh -c` or `python -c`, most punctuation would make it code, and a space would split
 it. Quoting cannot prevent that, because the right quotes depend on the context. So such items are refused.
@@ -8,9 +8,12 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
+from tiflow.spec.model import ScheduledTime
+
 REMEDY = """pass it as an argument, as in ["sh", "-c", 'wc -l "$1"', "sh", "{item}"]"""
 
 _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index)\}")  # ${item} is a variable of the shell
+_TIME = re.compile(r"(?<!\$)\{scheduled_(at|date)\}")
 _VARIABLE = re.compile(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^{}]*\})")
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
 #: as in `bash -o pipefail` and `python -W error`
@@ -26,6 +29,19 @@ _INTERPRETERS = (
 def fill(template: str, item: str, index: int) -> str:
     """Replace the placeholders in a single pass, so that "{index}" in an item stays as it is."""
     return _PLACEHOLDER.sub(lambda match: item if match[1] == "item" else str(index), template)
+
+
+def fill_time(template: str, scheduled: ScheduledTime | None) -> str:
+    """Replace the placeholders of the scheduled time. Raises ValueError if the job has no such time."""
+    found = _TIME.search(template)
+    if found is None:
+        return template
+    if scheduled is None:
+        raise ValueError(
+            f"{found[0]} only has a value in the run of a schedule; use `tiflow job run --schedule NAME`"
+        )
+    values = {"at": scheduled.local, "date": scheduled.local.partition("T")[0]}
+    return _TIME.sub(lambda match: values[match[1]], template)
 
 
 def expand(key: str, template: str, variables: Mapping[str, str], fill: Callable[[str], str] = str) -> str:

@@ -175,6 +175,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     check_fields(group.retry, f"{at}retry.")
     check_fields(group.placement, f"{at}placement.")
     check_fields(group.ulimits, f"{at}ulimits.")
+    if group.scheduled is not None:
+        check_fields(group.scheduled, f"{at}scheduled.")
     _check_work(group, at)
     _check_items(group, at)
     _check_attachments(group, f"{at}attachments")

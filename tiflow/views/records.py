@@ -325,6 +325,26 @@ class RunInfo(Struct, frozen=True):
     ended_at_ms: Millis | None  #: end of the job; None before that
 
 
+class BackfillInfo(Struct, frozen=True):
+    """The progress of the newest backfill of a schedule."""
+
+    state: str  #: running, ended or stopped; `ScheduleInfo.history` shows which times have failed
+    total: int  #: number of its times
+    started: int  #: number of the runs that it has started
+    running: int  #: number of its runs that have not ended
+    concurrency: int  #: maximum of `running`
+    next_at_ms: Millis | None  #: the time that its next run is for; None if no time is left
+    error: str = ""  #: why the next run cannot start, or why a deploy has stopped the backfill
+
+
+class PeriodInfo(Struct, frozen=True):
+    """Consecutive times of a schedule whose last runs have ended in the same way."""
+
+    start_at_ms: Millis  #: the first of the times
+    stop_at_ms: Millis  #: the first time after them
+    state: str  #: succeeded, failed (which includes canceled), or unknown for the oldest times
+
+
 class ScheduleInfo(Struct, frozen=True):
     """A schedule with its next and its latest runs."""
 
@@ -345,7 +365,9 @@ class ScheduleInfo(Struct, frozen=True):
     app: str = ""  #: name of the app that declares the schedule; "" for the schedule of a job file
     on_failure: str = ""  #: what follows a run that has failed: "URL", "command" or "job"; "": nothing
     on_success: str = ""  #: the same for a run that has succeeded
-    outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, failed or rejected
+    outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, postponed, failed or rejected
+    backfill: BackfillInfo | None = None  #: the newest backfill
+    history: tuple[PeriodInfo, ...] = ()  #: how its times have ended, oldest first; left out in lists of schedules
 
 
 class TaskInfo(Struct, frozen=True):

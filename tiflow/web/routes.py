@@ -126,6 +126,8 @@ ROUTES = (
     direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
     direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
     direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
+    direct("POST", "schedules/{name}/backfill", "Start the runs for past times", api.StartBackfill, (409,)),
+    direct("DELETE", "schedules/{name}/backfill", "Stop a backfill, but not its runs", api.StopBackfill),
 
     direct("GET", "limits", "List limits and their use", api.ListLimits, key="limits"),
     direct("POST", "limits", "Change, pause, resume or reset a limit", api.SetLimit, (404, 429)),

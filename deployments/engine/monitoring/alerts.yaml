@@ -112,6 +112,14 @@ groups:
         annotations:
           summary: "A schedule is {{ $value | humanizeDuration }} late."
           runbook_url: docs/runbooks.md#tiflowschedulelate
+      - alert: TiflowScheduleBlocked
+        expr: |
+          max(tiflow_schedules_blocked{job="tiflow"}) > 0
+        for: 2m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "A schedule cannot start its runs, for example because an earlier run is stuck."
+          runbook_url: docs/runbooks.md#tiflowscheduleblocked
       - alert: TiflowDataAtRisk
         expr: |
           max(tiflow_data_blobs_at_risk{job="tiflow",state="degraded"}) > 0

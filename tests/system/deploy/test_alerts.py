@@ -69,6 +69,7 @@ CASES: list[tuple[str, Series, Series]] = [
     ("TasksFailing ticket", attempts(89, 11), attempts(91, 9)),
     ("TasksFailing ticket", attempts(0, 11) | {"at": 21}, attempts(0, 9) | {"at": 21}),
     ("ScheduleLate page", {"schedule_late_seconds": 121}, {"schedule_late_seconds": 119}),
+    ("ScheduleBlocked ticket", {"schedules_blocked": 1}, {"schedules_blocked": 0}),
     (
         "DataAtRisk ticket",
         {'data_blobs_at_risk state="degraded"': 1},

@@ -134,7 +134,7 @@ def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: 
             settings = '[tool.tiflow]\napp = "etl"\nmodules = ["nightly_tiflow"]\n'
             (tmp_path / "pyproject.toml").write_text(settings)
             assert python("-m tiflow deploy") == 0
-            start = partial(python, "-m tiflow schedule trigger etl.nightly")
+            start = partial(python, "-m tiflow job run -d etl/nightly")
         elif tool == "prefect":
             server = popen([sys.executable, "nightly_prefect.py"], cwd=tmp_path, env=environment)
             stack.callback(server.wait, 60)

@@ -83,6 +83,7 @@ def test_a_renamed_function_loses_its_schedule_and_a_pause_stays(cluster: Cluste
     ]
     schedules = {one.name: one.paused for one in client.schedules.list() if one.app == "billing"}
     assert schedules == {"billing.mail": False, "billing.tick": True}
+    eventually(lambda: all(run.ended_at_ms for run in client.schedules.get("billing.tick").runs))
     assert client.schedules.trigger("billing.tick").result() == "new"
     with pytest.raises(FailedPrecondition, match="belongs to the app billing"):
         client.schedules.delete("billing.mail")
@@ -221,3 +222,72 @@ def test_a_file_of_packages_is_a_part_of_the_version_but_its_path_is_not(cluster
     assert "add setting packages" in changes(deployments[0])
     assert deployments[1].version == deployments[1].previous
     assert client.function("packed/word").start().result() == "a"
+
+
+NIGHTLY = """
+import datetime
+
+@tiflow.task
+def extract(day):
+    with open({log!r}, "a") as log:
+        print(day, file=log)
+
+@tiflow.task
+def transform(at: datetime.datetime = tiflow.SCHEDULED):
+    assert at == tiflow.current().scheduled_at
+    assert at.day != {bad_day}
+    return f"{{at.isoformat()}} {{at.tzinfo}}"
+
+@tiflow.workflow(cron="30 0 * * *", timezone="Europe/Berlin", overlap="allow")
+def nightly(day: datetime.date = tiflow.SCHEDULED):
+    extract(day)
+    return [str(day), transform.submit().result()]
+"""
+
+
+def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, tmp_path: Path):
+    client, log = cluster.client(), tmp_path / "extracted"
+    client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(log=str(log), bad_day=12), app="etl"))
+    client.schedules.pause("etl.nightly")
+    words = "backfill", "etl/nightly", "--from", "2025-10-01", "--to", "2025-10-30"
+
+    done = cluster.cli(*words, "--concurrency", "2")
+    assert (done.returncode, done.stdout) == (1, "2025-10-12 00:30:00 CEST: failed\n29 of 30 times succeeded\n")
+    (failed,) = (run.id for run in client.schedules.get("etl.nightly").runs if run.state == "failed")
+    client.apps.deploy(write_app(tmp_path / "app", NIGHTLY.format(log=str(log), bad_day=0), app="etl"))
+    cluster.cli("job", "retry", failed, check=True)
+
+    assert client.job(failed).result() == ["2025-10-12", "2025-10-12T00:30:00+02:00 Europe/Berlin"]
+    days = sorted(day for day in log.read_text().split() if day.startswith("2025-10"))
+    assert days == [f"2025-10-{day:02}" for day in range(1, 31)]
+    shown = cluster.cli("schedule", "get", "etl.nightly").stdout
+    assert "2025-10-01 00:30:00 CEST  2025-10-31 00:30:00 CET  succeeded" in shown
+    body = {"start": "2025-10-01", "end": "2025-10-31", "only": ["failed", "missing"], "dry_run": True}
+    assert len(Http.of(cluster)("POST", "schedules/etl.nightly/backfill", body)["times_ms"]) == 1
+    by_hand = json.loads(cluster.cli("job", "run", "etl/nightly", "--json", check=True).stdout)
+    assert client.schedules.get("etl.nightly").runs[0].id == by_hand["id"]
+    with pytest.raises(FailedPrecondition, match="pass at"):  # a warm process must not keep the time
+        client.function("etl/transform").start().result()
+
+
+def test_a_function_has_several_schedules_with_their_own_arguments(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    code = """
+@tiflow.task(calls_per_worker=2)
+async def report(region: str, at=tiflow.SCHEDULED): return ['{}', region, at.hour]
+"""
+    client.apps.deploy(write_app(tmp_path, code.format("old"), app="regions"))
+    client.schedules.create("eu", "regions/report", "0 6 1 1 *", args=["eu"])
+    words = "--function", "regions/report", "--id", "us", "--cron", "0 14 1 1 *", "--kwargs", '{"region": "us"}'
+    cluster.cli("deploy", *words, check=True)
+    Http.of(cluster)("PUT", "schedules/jp", {"cron": "0 22 1 1 *", "function": "regions/report", "args": ["jp"]})
+    client.apps.deploy(write_app(tmp_path, code.format("new"), app="regions"))
+
+    for region, hour in ("eu", 6), ("us", 14), ("jp", 22):
+        client.schedules.backfill(region, "2025-01-01", "2025-01-01")
+        (run,) = eventually(lambda region=region: client.schedules.get(region).runs)
+        assert client.job(run.id).result() == ["new", region, hour]
+    with pytest.raises(InvalidArgument, match="needs an argument for region"):
+        client.schedules.create("none", "regions/report", "@daily")
+    with pytest.raises(InvalidArgument, match="must be in the project"):
+        client.schedules.create("theirs", "red:regions/report", "@daily")

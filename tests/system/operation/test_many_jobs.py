@@ -199,8 +199,9 @@ def use_long_running_job(ask: Ask) -> None:
 def use_schedule(ask: Ask) -> None:
     ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
     run = ask(api.TriggerSchedule("s", *token())).id
+    ask(api.StartBackfill("s", "2020-01-01", "2024-12-31", token()[0]))
     ask(api.ListSchedules())
-    for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
+    for kind in (api.StopBackfill, api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
         ask(kind("s"))
     ask(api.CancelJob(run))
     ask(api.DeleteJob(run))

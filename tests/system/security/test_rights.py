@@ -47,7 +47,8 @@ ALLOWED = {
     "|GetApp|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|ReadMember|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
-    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient"
+    "submitter": ".*(Job|Schedule|Backfill|Checkpoints?)"
+    "|RerunLost|AddGroups|AppendCalls|CloseGroups|CancelTasks|RenewClient"
     "|(Deploy|Rollback|Delete)App|WatchCalls|(Keep|Find|Read|Write)Blobs|GetArguments|RenewLeases|SendSignal|PostToMember|SetLimit|StartCall",
     "operator": "SetProject|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "DeleteProject|RaftSnapshot|FinalizeUpgrade|BackupCluster|(Create|List)Tokens?|Revoke.*"
@@ -384,7 +385,7 @@ def schedule(name: str, project: str) -> api.CreateSchedule:
 
 def about(kind: Any, objects: dict[str, Any]) -> bytes:
     """Return a request for these objects; b"" if the method takes none of them."""
-    objects = objects | ({"name": "red:theirs"} if re.search("Schedule|App$", kind.__name__) else {})
+    objects = objects | ({"name": "red:theirs"} if re.search("Schedule|Backfill|App$", kind.__name__) else {})
     own = {name: value for name, value in objects.items() if name in kind.__struct_fields__}
     if not own or re.search("Token|Secret", kind.__name__):
         return b""

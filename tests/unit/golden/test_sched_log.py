@@ -83,7 +83,9 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
+    StartBackfill,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     SuspendJob,
@@ -138,6 +140,7 @@ from tiflow.spec.model import (
     Program,
     Python,
     RetryPolicy,
+    ScheduledTime,
     Selector,
     Ulimits,
 )
@@ -412,11 +415,20 @@ class Recorder:
         spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
         put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", now_ms, paused=True)
         items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
-        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",))
+        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",), local_time="2026-11-25")
         self.propose(put, trigger, PauseSchedule("rare", False, now_ms))
         uid = state.schedules["rare"].uid
         self.propose(FireSchedule("rare", uid, now_ms, now_ms, "rare-1", now_ms + 1, items))
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
+        self.propose(StartBackfill("rare", uid, "backfill", ((10, 40),), 3, 2, True))
+        past = FireSchedule("rare", uid, 10, 10, "rare-10", 20, items, local_time="1970", backfill=state.revision)
+        self.propose(past, CancelJob("rare-10"), replace(past, at_ms=20, next_at_ms=30, failure="cannot be read"))
+        self.propose(StopBackfill("rare"))
+        copy = GroupSpec("a", work, scheduled=ScheduledTime("1970", "UTC", "rare-10", 10, 20))
+        self.propose(PutSchedule("stuck", JobSpec("", (copy,)), "@daily", "UTC", "stuck", "skip", "skip", now_ms))
+        late = FireSchedule("stuck", state.revision, now_ms, now_ms, "stuck-2", now_ms + 86_400_000)
+        self.propose(TriggerSchedule("stuck", "stuck-1", "stuck", now_ms), late)
+        self.propose(CancelJob("stuck-1"), DeleteSchedule("stuck"))
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
         self.propose(*(RegisterExecutor("uid-9", at, "e9", "h9:1", 1, location=at, key_id="key") for at in "ab"))

@@ -74,6 +74,8 @@ WRITES = {
     "UpdateJob",
     "StopWorkers",
     "SubmitJob",
+    "StartBackfill",
+    "StopBackfill",
     "TriggerSchedule",
     "UndrainExecutor",
 }

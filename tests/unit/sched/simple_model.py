@@ -361,10 +361,12 @@ class ReferenceModel:
         assert reply.value.id == command.job_id
         assert self._start(reply.value, now_ms)
         self._add_run(schedule, reply.value)
-        for job in live if overlap == "replace" else ():
-            self._cancel(job)
 
     def _add_run(self, schedule: ModelSchedule, job: Job) -> None:
+        for uid in schedule.runs:
+            if uid in self.jobs and self.jobs[uid].alive and schedule.command.overlap != "allow":
+                assert schedule.command.overlap == "replace"
+                self._cancel(self.jobs[uid])
         schedule.runs.append(job.uid)
 
     def _add(self, command: AddGroup, reply: Reply) -> None:

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -10,7 +11,7 @@ import click
 from tiflow.cli.common import job_file
 from tiflow.cli.common.command import Command, command
 from tiflow.cli.common.connection import connect, outlast_outages
-from tiflow.cli.common.names import JOB
+from tiflow.cli.common.names import JOB, SCHEDULE
 from tiflow.cli.common.options import dry_run_option, given
 from tiflow.cli.common.output import echo, json_line, note, plural, print_data, print_outcome, shows_data
 from tiflow.cli.job.details import print_errors
@@ -19,7 +20,7 @@ from tiflow.cli.job.results import explaining, open_results, output_option, show
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import verdict
 from tiflow.client.job import Job
-from tiflow.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import qualified
 from tiflow.views.attempts import JobDetails
@@ -46,6 +47,7 @@ class _RunCommand(Command):
 @job_file.project_option
 @job_file.set_options
 @click.option("--from", "from_job", type=JOB, metavar="ID", help="Run a copy of this job, or continue it.")
+@click.option("--schedule", type=SCHEDULE, metavar="NAME", help="Start a run of this schedule now.")
 @click.option("-d", "--detach", is_flag=True, help="Print the id of the job, and do not wait for it.")
 @output_option
 @dry_run_option
@@ -57,6 +59,7 @@ def run(
     project: str,
     sets: tuple[str, ...],
     from_job: str | None,
+    schedule: str | None,
     detach: bool,
     output: str | None,
     dry_run: bool,
@@ -69,6 +72,9 @@ def run(
 
     --from ID runs all tasks of an earlier job again. A long-running job continues from the checkpoints of job ID
     instead, with the settings in FILE if one is given.
+
+    --schedule follows the overlap rule of the schedule, and also works while it is paused. A FUNCTION with cron that
+    gets no arguments and options is a run of its schedule, too.
 
     Ctrl-C does not stop the job. The exit code is 0 if the job succeeded and its results could be read, otherwise 1.
 
@@ -87,7 +93,9 @@ def run(
         raise click.BadParameter("is empty", param_hint="--from")
     if from_job and dry_run:
         raise click.UsageError("--from cannot be used with --dry-run")
-    if not (words or after_dashes or from_job):
+    if schedule and any((words, after_dashes, from_job, job_id, sets, dry_run)):
+        raise click.UsageError("--schedule runs the job of the schedule as it is; remove the other arguments")
+    if not (words or after_dashes or from_job or schedule):
         raise click.UsageError("give a job file, a deployed function, -- COMMAND, or --from ID")
     is_command = bool(after_dashes) and not words
     is_file = bool(words) and _is_file(words[0])
@@ -109,6 +117,8 @@ def run(
                     _show_check(connect().start(spec, project=project or None, dry_run=True))
                     return 0
                 job = connect().start(spec, project=project or None, from_job=from_job or "")
+        elif schedule:
+            job = _trigger(qualified(schedule, project))
         elif from_job:
             job = _start_from(qualified(from_job, project), job_id, sets)
         elif dry_run:
@@ -177,7 +187,22 @@ def _start_from(old_id: str, job_id: str, sets: Sequence[str]) -> Job[Any]:
     return client.start(from_job=old.id, id=job_id or None)
 
 
+def _trigger(schedule: str) -> Job[Any]:
+    started = connect().schedules.trigger(schedule)
+    job = connect().job(started.id, uid=started.uid)
+    with suppress(TiflowError):  # the run has started, so its id must be printed
+        for event in job.history().events:
+            if event.kind == "warning":
+                echo(f"warning: {event.message}", err=True)
+    return job
+
+
 def _start_function(name: str, words: Sequence[str], job_id: str, sets: Sequence[str]) -> Job[Any]:
+    if "/" in name and not (words or job_id or sets):
+        with suppress(NotFound):
+            schedule = connect().schedules.get(name.replace("/", ".", 1))
+            if schedule.app:
+                return _trigger(schedule.name)
     args, kwargs = [], {}
     for word in words:
         key, equals, text = word.partition("=")

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec import DecodeError, json
 
 from tiflow.cli.common import job_file
 from tiflow.cli.common.command import command
@@ -29,11 +30,15 @@ from tiflow.views.records import ScheduleInfo
     "--overlap", metavar="RULE", help="If the previous run has not ended: skip (default), allow both, or replace it."
 )
 @click.option("--missed", metavar="RULE", help="For times without a leader: skip (default), or run-once.")
+@click.option("--function", metavar="APP/FUNCTION", help="Add a schedule for this deployed function.")
+@click.option("--kwargs", metavar="JSON", help="Arguments of that function, as an object.")
 @click.option("--paused", is_flag=True, help="Pause the schedule.")
 @job_file.project_option
 @job_file.set_options
 @dry_run_option
-def deploy(path: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
+def deploy(
+    path: str, project: str, dry_run: bool, function: str | None, kwargs: str | None, **of_job_file: Any
+) -> None:
     """Deploy an app, or a job file with a schedule.
 
     Without PATH, or with a directory, this deploys the app of [tool.tiflow] in the nearest pyproject.toml.
@@ -50,18 +55,26 @@ def deploy(path: str, project: str, dry_run: bool, **of_job_file: Any) -> None:
       tiflow deploy
       tiflow deploy --dry-run
       tiflow deploy nightly.toml --cron "30 2 * * *" --timezone Europe/Berlin
+      tiflow deploy --function shop/report --id eu --cron @daily --kwargs '{"region": "eu"}'
     """
     if path.endswith(".py"):
         raise InvalidArgument(
             f"{path}: Python code is deployed as an app; add a table [tool.tiflow] to pyproject.toml, with app = "
             '"shop" and modules = ["shop.tasks"], and run `tiflow deploy` without a file'
         )
-    if Path(path).is_dir() or Path(path).name == "pyproject.toml":
+    if function:
+        if path != "." or of_job_file.pop("sets") or not (of_job_file["name"] and of_job_file["cron"]):
+            raise click.UsageError("--function needs --id and --cron, and takes neither PATH nor options of jobs")
+        schedule = _schedule_function(function, kwargs or "{}", project=project, dry_run=dry_run, **of_job_file)
+    elif kwargs:
+        raise click.UsageError("--kwargs needs --function")
+    elif Path(path).is_dir() or Path(path).name == "pyproject.toml":
         if any(of_job_file.values()):
             raise click.UsageError("an app takes only --project and --dry-run; put options into its decorators")
         _deploy_app(path, project, dry_run)
         return
-    schedule = _deploy_job_file(path, project, dry_run, **of_job_file)
+    else:
+        schedule = _deploy_job_file(path, project, dry_run, **of_job_file)
     if print_data(schedule):
         return
     if dry_run:
@@ -79,6 +92,15 @@ def _deploy_app(path: str, project: str, dry_run: bool) -> None:
         raise
     if not print_data(deployment):
         print_deployment(deployment, dry_run=dry_run)
+
+
+def _schedule_function(function: str, kwargs: str, *, name: str, **settings: Any) -> ScheduleInfo:
+    try:
+        arguments = json.decode(kwargs, type=dict)
+    except DecodeError as error:
+        raise InvalidArgument(f"--kwargs: must be a JSON object: {error}") from None
+    given = {key: value for key, value in settings.items() if value}
+    return connect().schedules.create(name, function, kwargs=arguments, replace=True, **given)
 
 
 def _deploy_job_file(

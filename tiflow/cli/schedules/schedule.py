@@ -1,7 +1,5 @@
 """`tiflow schedule`: jobs on a cron schedule."""
 
-from contextlib import suppress
-
 import click
 
 from tiflow.cli.common.command import Group
@@ -9,22 +7,21 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import SCHEDULE
 from tiflow.cli.common.output import echo, print_data
 from tiflow.cli.common.several import delete_each, for_each
-from tiflow.cli.job.records import StartedJob
 from tiflow.cli.schedules.schedule_output import (
     next_run,
     print_schedule,
     print_schedules,
 )
-from tiflow.errors import TiflowError
 
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
 
 
 @click.group(cls=Group)
 def schedule() -> None:
-    """Inspect, pause and trigger schedules.
+    """Inspect, pause and delete schedules.
 
     `tiflow deploy` creates and changes schedules. Each scheduled time starts one run, even if the leader changes.
+    `tiflow job run --schedule NAME` starts a run now, and `tiflow backfill` starts the runs for past times.
 
     \b
     Examples:
@@ -92,26 +89,3 @@ def delete(names: tuple[str, ...]) -> int:
     Example: tiflow schedule delete nightly
     """
     return delete_each(names, connect().schedules.delete, "schedule")
-
-
-@schedule.command()
-@names_argument
-def trigger(names: tuple[str, ...]) -> int:
-    """Start a run of each schedule now, and print its id.
-
-    This works even if other runs are active or the schedule is paused.
-
-    \b
-    Example: tiflow job wait $(tiflow schedule trigger nightly)
-    """
-    client = connect()
-
-    def start(name: str) -> StartedJob:
-        job = client.schedules.trigger(name)
-        with suppress(TiflowError):  # the run has started, so its id must be printed
-            for event in client.job(job.id, uid=job.uid).history().events:
-                if event.kind == "warning":
-                    echo(f"warning: {event.message}", err=True)
-        return StartedJob(job.id, job.uid)
-
-    return for_each(names, start, lambda run: echo(run.id))

@@ -48,8 +48,13 @@ def print_schedule(info: ScheduleInfo) -> None:
             ("next", times if times and not info.paused else next_run(info)),
             ("last", f"{in_zone(info.last_at_ms, info)}: {info.note}" if info.last_at_ms else ""),
             ("follow-up", info.follow_up),
+            ("backfill", backfill_progress(info)),
         ]
     )
+    if info.history:
+        echo()
+        periods = [(in_zone(one.start_at_ms, info), in_zone(one.stop_at_ms, info), one.state) for one in info.history]
+        print_table(("TIMES FROM", "UNTIL BEFORE", "STATE"), periods)
     if not info.runs:
         return
     echo()
@@ -57,6 +62,20 @@ def print_schedule(info: ScheduleInfo) -> None:
     print_table(("RUN", "STATE", "STARTED", "ENDED", "TOOK"), rows)
     if failed := next((run for run in info.runs if run.state == "failed"), None):
         note(f"to see why a run failed: tiflow job get {failed.id}")
+
+
+def backfill_progress(info: ScheduleInfo) -> str:
+    backfill = info.backfill
+    if backfill is None:
+        return ""
+    parts = [f"{backfill.state}: {backfill.started} of {backfill.total} runs started"]
+    if backfill.running:
+        parts.append(f"{backfill.running} active")
+    if backfill.next_at_ms:
+        parts.append(f"the next is for {in_zone(backfill.next_at_ms, info)}")
+    if backfill.error:
+        parts.append(backfill.error)
+    return "; ".join(parts)
 
 
 def next_run(info: ScheduleInfo) -> str:

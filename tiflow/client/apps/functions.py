@@ -80,7 +80,7 @@ def _timing(function: Found, job: JobSpec) -> Timing | None:
         if parameter.is_required:
             raise InvalidArgument(
                 f'cron = "{given["cron"]}": a schedule passes no arguments, and the parameter {parameter.name} has '
-                "no default; give it a default, or remove cron"
+                "no default; give it a default such as tiflow.SCHEDULED, or use client.schedules.create instead"
             )
     if any(use.limit.key for use in job.groups[0].limits):
         raise InvalidArgument("cron: a schedule passes no arguments, so the function cannot have a limit with a key")

@@ -193,7 +193,7 @@ class CannotStart(Exception):
 
 
 def expand_command(run: Run, variables: dict[str, str]) -> tuple[list[str], dict[str, str], str]:
-    """Return argv, env and cwd of a command, with `{index}` and `{item}` replaced. The values of env may
+    """Return argv, env and cwd of a command, with the placeholders replaced. The values of env may
     refer to `variables`. Raises CannotStart."""
     work, env = run.assignment.spec.work, run.assignment.spec.env
     assert isinstance(work, Command)
@@ -213,10 +213,10 @@ def expand_command(run: Run, variables: dict[str, str]) -> tuple[list[str], dict
         )
 
     def fill(template: str) -> str:
-        return placeholders.fill(template, text, run.start)
+        return placeholders.fill(placeholders.fill_time(template, run.assignment.spec.scheduled), text, run.start)
 
     try:
         env = {name: placeholders.expand(name, value, variables, fill) for name, value in env.items()}
+        return [fill(arg) for arg in work.argv], env, fill(work.cwd)
     except ValueError as error:
         raise CannotStart(str(error)) from None
-    return [fill(arg) for arg in work.argv], env, fill(work.cwd)

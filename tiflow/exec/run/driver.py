@@ -159,6 +159,7 @@ def identity_variables(run: Run) -> dict[str, str]:
     """Return the variables that `env` of a job cannot replace, because it may be the environment of another task."""
     assignment = run.assignment
     has_item_key = assignment.spec.keys_by_item and run.items
+    scheduled = assignment.spec.scheduled
     return {
         "TIFLOW_JOB_ID": names.bare(assignment.job_id),
         "TIFLOW_PROJECT": names.project_in(assignment.job_id),
@@ -169,4 +170,6 @@ def identity_variables(run: Run) -> dict[str, str]:
         "TIFLOW_ITEM_KEY": item_key(run.items[0]) if has_item_key else "",
         "TIFLOW_ATTEMPT": str(assignment.attempt),
         "TIFLOW_FENCE": str(assignment.placement),
+        "TIFLOW_SCHEDULED_AT": scheduled.local if scheduled else "",
+        "TIFLOW_SCHEDULED_ZONE": scheduled.timezone if scheduled else "",
     }

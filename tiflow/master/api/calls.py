@@ -62,6 +62,17 @@ def _what_is_called(spec: JobSpec) -> object:
     return work.deployed, group.items, [attachment for attachment in group.attachments if attachment.stop]
 
 
+async def scheduled_call(state: Tables, request: api.CreateSchedule) -> JobSpec:
+    """Return the job of a schedule that calls a deployed function. Each run is bound to the current version."""
+    project = request.spec.project
+    if names.project_in(request.function, project) != project:
+        raise InvalidArgument(
+            f"function = {request.function[:200]}: must be in the project of the schedule, {project}"
+        )
+    function = names.key_of(project, names.bare(request.function))
+    return await _spec_of(state, api.StartCall(function, request.arguments, request.name, request.token, 0))
+
+
 async def _spec_of(state: Tables, request: api.StartCall) -> JobSpec:
     """Return the job for a request. It has no code yet, which keeps its log entry small."""
     name = names.bare(request.function)

@@ -133,6 +133,8 @@ class Services:
             api.ResumeSchedule: self.schedules.resume_schedule,
             api.DeleteSchedule: self.schedules.delete_schedule,
             api.TriggerSchedule: self.schedules.trigger_schedule,
+            api.StartBackfill: self.schedules.start_backfill,
+            api.StopBackfill: self.schedules.stop_backfill,
             api.SetProject: self.projects.set_project,
             api.ListProjects: self.projects.list_projects,
             api.DeleteProject: self.projects.delete_project,

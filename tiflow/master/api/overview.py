@@ -202,9 +202,9 @@ def _data_problem(risk: Risk) -> Problem:
 
 async def _schedules(state: State, principal: Principal) -> list[Problem]:
     return [
-        Problem("schedule", one.name, "blocked", one.note, one.last_at_ms)
+        Problem("schedule", one.name, "blocked", one.problem, one.last_at_ms or None)
         async for one in in_slices(list(state.schedules.values()))
-        if one.is_blocked and principal.sees(one.spec.project)
+        if one.problem and principal.sees(one.spec.project)
     ]
 
 

@@ -1,35 +1,41 @@
 """The handlers of the requests about schedules. The leader fires them in `master.leader.schedules`."""
 
 from contextlib import AsyncExitStack
-from itertools import islice
+from itertools import islice, pairwise
 
 from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
-from tiflow.errors import FailedPrecondition, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.master.api.calls import scheduled_call
 from tiflow.master.api.jobs import JobService
 from tiflow.master.context import Context
 from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.views.schedules import orphaned_runs, schedule_info
 from tiflow.rpc import api
-from tiflow.sched.apply.schedules import find_schedule, put_schedule
+from tiflow.sched.apply.schedules import active_runs, find_schedule, put_schedule, start_backfill, state_at, time_of
+from tiflow.sched.state.bitsets import merged
 from tiflow.sched.state.commands import (
     DeleteSchedule,
     PauseSchedule,
     PutSchedule,
+    StartBackfill,
+    StopBackfill,
     TriggerSchedule,
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import Schedule
 from tiflow.security.principal import Caller
-from tiflow.spec.cron import fire_times, next_fire_ms, normalize, run_id
+from tiflow.spec.cron import fire_times, iso_local, next_fire_ms, normalize, parse_period, run_id, show_local
+from tiflow.spec.rules import check_fields
 from tiflow.views.records import (
     JobInfo,
     ScheduleInfo,
 )
 
 TIMES_MAX, DRY_RUN_TIMES = 100, 5
+BACKFILL_TIMES_MAX = 10_000
 
 
 class ScheduleService:
@@ -41,6 +47,8 @@ class ScheduleService:
     async def create_schedule(self, request: api.CreateSchedule, caller: Caller) -> ScheduleInfo:
         leader = self._context.leader
         cron = normalize(request.cron)
+        if request.function:
+            request = replace(request, spec=await scheduled_call(await self._context.read(), request))
         command = PutSchedule(
             request.name,
             replace(
@@ -78,7 +86,7 @@ class ScheduleService:
         """Return all schedules, ordered by name."""
         state = await self._context.read()
         own = (one for _, one in sorted(state.schedules.items()) if caller.principal.sees(one.spec.project))
-        return [schedule_info(state, one) async for one in in_slices(own)]
+        return [schedule_info(state, replace(one, history=())) async for one in in_slices(own)]
 
     async def pause_schedule(self, request: api.PauseSchedule, caller: Caller) -> ScheduleInfo:
         return await self._set_paused(request.name, paused=True)
@@ -100,18 +108,77 @@ class ScheduleService:
 
     async def trigger_schedule(self, request: api.TriggerSchedule, caller: Caller) -> JobInfo:
         leader, name = self._context.leader, request.name
-        spec = find_schedule(self._context.state, name).spec
+        schedule = find_schedule(self._context.state, name)
+        local_time = iso_local(self._proposer.wall_ms(), schedule.timezone)
         async with AsyncExitStack() as stack:
             try:
-                items = await stack.enter_async_context(leader.items.read(spec))
+                items = await stack.enter_async_context(leader.items.read(schedule.spec))
             except Unavailable as error:
                 raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
             job_id = run_id(name, request.token_at_ms)
             token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
-            command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)
+            command = TriggerSchedule(
+                name, job_id, request.token, token_at_ms, items, caller.name, local_time=local_time
+            )
             job = await self._proposer.propose(command)
         leader.wake()
         return await self._jobs.submitted_info(job)
+
+    async def start_backfill(self, request: api.StartBackfill, caller: Caller) -> ScheduleInfo:
+        leader, state = self._context.leader, await self._context.read()
+        schedule = find_schedule(state, request.name)
+        active = set(map(time_of, active_runs(state, schedule)))
+        wall_ms = self._proposer.wall_ms()
+        times = await offload(lambda: backfill_times(schedule, request, wall_ms))
+        if request.only:
+            times = {at_ms: next_ms for at_ms, next_ms in times.items() if at_ms not in active}
+        periods = tuple(merged(times.items()))
+        command = StartBackfill(
+            schedule.name, schedule.uid, request.token, periods, len(times), request.concurrency, bool(request.only)
+        )
+        check_fields(command)
+        if request.dry_run:
+            schedule = start_backfill(Draft(self._context.state), command)
+        else:
+            schedule = await self._proposer.propose(command)
+            leader.wake()
+        return schedule_info(self._context.state, schedule, times)
+
+    async def stop_backfill(self, request: api.StopBackfill, caller: Caller) -> ScheduleInfo:
+        schedule = await self._proposer.propose(StopBackfill(request.name))
+        return schedule_info(self._context.state, schedule)
+
+
+def backfill_times(schedule: Schedule, request: api.StartBackfill, wall_ms: int) -> dict[int, int]:
+    """Map each past time that a request selects to the following time of the schedule. Raises Rejected."""
+    if not set(request.only) <= {"failed", "missing"}:
+        raise InvalidArgument("only: must be failed, missing or both")
+    start_ms, _ = parse_period(request.start, schedule.timezone)
+    _, stop_ms = parse_period(request.end, schedule.timezone)
+    stop_ms = min(stop_ms, wall_ms)
+    if schedule.next_at_ms and not schedule.paused:  # that time is about to get its regular run
+        stop_ms = min(stop_ms, schedule.next_at_ms)
+    times: dict[int, int] = {}
+    for at_ms, next_ms in pairwise(fire_times(schedule.cron, schedule.timezone, start_ms - 1)):
+        if at_ms >= stop_ms:
+            break
+        if len(times) == BACKFILL_TIMES_MAX:
+            raise InvalidArgument(
+                f"a backfill can cover at most {BACKFILL_TIMES_MAX:,} times; choose a shorter range"
+            )
+        times[at_ms] = next_ms
+    if not times:
+        raise InvalidArgument(f"schedule {schedule.name} has no past time from {request.start} to {request.end}")
+    if not request.only:
+        return times
+    states = {at_ms: state_at(schedule, at_ms) for at_ms in times}
+    unknown = [at_ms for at_ms in times if states[at_ms] == "unknown"]
+    if unknown:
+        raise FailedPrecondition(
+            f"only: the schedule has forgotten how its runs up to {show_local(unknown[-1], schedule.timezone)} have "
+            "ended; begin later, or run all times"
+        )
+    return {at_ms: next_ms for at_ms, next_ms in times.items() if states[at_ms] in request.only}
 
 
 async def _times(schedule: Schedule, from_ms: int, count: int) -> list[int]:

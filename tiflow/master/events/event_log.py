@@ -122,7 +122,7 @@ def _cluster_event(draft: Draft, command: AnyCommand) -> ClusterEvent | None:
             return event("executor", command.name, "drained")
         case UndrainExecutor() if command.name in state.drains:
             return event("executor", command.name, "undrained")
-        case FireSchedule():
+        case FireSchedule(backfill=0):
             schedule = draft.schedules.get(command.name)
             if schedule is not None and schedule.is_blocked:
                 return event("schedule", schedule.name, "blocked", schedule.note, schedule.spec.project)

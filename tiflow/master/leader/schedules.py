@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Collection
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import structlog
 from msgspec.structs import replace
@@ -11,11 +11,11 @@ from tiflow.errors import InvalidArgument, Rejected, TiflowError, Unavailable
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.term import Term
 from tiflow.master.replica.proposer import is_expensive
-from tiflow.sched.apply.schedules import first_unhandled
+from tiflow.sched.apply.schedules import first_unhandled, next_backfill_ms
 from tiflow.sched.state.commands import FireSchedule, RewindSchedule
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Schedule
-from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id
+from tiflow.spec.cron import fire_times, iso_local, last_fire_ms, next_fire_ms, run_id
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ERROR_CHARS_MAX, JobSpec, Millis
 
@@ -54,7 +54,10 @@ class ScheduleRunner:
             self._term.spawn(self._rewind_all())
         self._lead_ms = lead_ms
         state, ready = self._machine.state, []
-        for command in due_fires(state, self._proposer.wall_ms(), self._reading):
+        commands = due_fires(state, self._proposer.wall_ms(), self._reading)
+        busy = self._reading | {command.name for command in commands}
+        commands += due_backfills(state, self._proposer.now_ms(), busy)
+        for command in commands:
             spec = state.schedules[command.name].spec
             if command.job_id and (any(group.items_from for group in spec.groups) or is_expensive(spec)):
                 self._reading.add(command.name)
@@ -67,6 +70,8 @@ class ScheduleRunner:
         job = await self._proposer.propose_internal(command)
         if job is not None:
             log.info("schedule_started", schedule=command.name, job=job.id)
+        if job is not None and command.backfill:
+            self._term.wake()  # there may be room for the next run
 
     async def _read_and_fire(self, command: FireSchedule, spec: JobSpec) -> None:
         """Read the items of a schedule and fire it. After READ_ITEMS_TIMEOUT_S the schedule records the error
@@ -121,13 +126,31 @@ def due_fires(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> l
     return due
 
 
+def due_backfills(state: State, now_ms: Millis, exclude: Collection[str] = ()) -> list[FireSchedule]:
+    """Return a command for each backfill that can start its next run. `now_ms` is log time."""
+    due = []
+    for name in sorted(state.backfills.difference(exclude)):
+        schedule = state.schedules[name]
+        assert schedule.backfill is not None
+        at_ms = next_backfill_ms(state, schedule)
+        if at_ms is None or now_ms < schedule.backfill.retry_at_ms:
+            continue
+        command = FireSchedule(
+            name, schedule.uid, at_ms, at_ms, run_id(name, at_ms), 0, backfill=schedule.backfill.uid
+        )
+        due.append(_with_times(command, schedule, at_ms))
+        if len(due) == FIRES_MAX:
+            break
+    return due
+
+
 def rewind(schedule: Schedule, wall_ms: Millis) -> RewindSchedule | None:
     """Return the command for a schedule that has skipped times which are still to come; None: it has not."""
     if schedule.paused or schedule.next_at_ms <= wall_ms or not schedule.handled_ms:
         return None
     try:
         next_ms = first_unhandled(schedule, next_fire_ms(schedule.cron, schedule.timezone, wall_ms))
-    except InvalidArgument:  # see `_fire_command`
+    except InvalidArgument:  # see `_with_times`
         return None
     return RewindSchedule(schedule.name, schedule.next_at_ms, next_ms) if next_ms < schedule.next_at_ms else None
 
@@ -140,13 +163,19 @@ def next_fire_in_ms(state: State, wall_ms: Millis, exclude: Collection[str] = ()
 def _fire_command(schedule: Schedule, wall_ms: Millis) -> FireSchedule:
     due_ms = at_ms = schedule.next_at_ms
     from_ms, job_id = at_ms, run_id(schedule.name, at_ms)
-    try:
+    with suppress(InvalidArgument):  # `_with_times` reports it
         if wall_ms - due_ms > MISSED_AFTER_MS and schedule.missed == "run-once":
             from_ms = at_ms = max(due_ms, last_fire_ms(schedule.cron, schedule.timezone, wall_ms) or 0)
             job_id = run_id(schedule.name, at_ms)
         elif wall_ms - due_ms > MISSED_AFTER_MS:
             from_ms, job_id = wall_ms - MISSED_AFTER_MS, ""
-        next_ms = next_fire_ms(schedule.cron, schedule.timezone, from_ms)
-    except InvalidArgument:  # there are no more run times, or this master does not know the time zone
-        next_ms = 0
-    return FireSchedule(schedule.name, schedule.uid, due_ms, at_ms, job_id, next_ms)
+    return _with_times(FireSchedule(schedule.name, schedule.uid, due_ms, at_ms, job_id, 0), schedule, from_ms)
+
+
+def _with_times(command: FireSchedule, schedule: Schedule, after_ms: Millis) -> FireSchedule:
+    """Add the local time of the run, and the first time of the schedule after `after_ms`."""
+    try:
+        next_ms = next(fire_times(schedule.cron, schedule.timezone, after_ms), 0)
+        return replace(command, next_at_ms=next_ms, local_time=iso_local(command.at_ms, schedule.timezone))
+    except InvalidArgument as error:  # this master does not know the time zone
+        return replace(command, failure=str(error))

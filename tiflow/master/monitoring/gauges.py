@@ -76,6 +76,10 @@ def write_jobs(page: MetricsPage, state: State, wall_ms: int) -> None:
     page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", queued)
     late_ms = max(0, wall_ms - state.fires[0][0]) if state.fires else 0
     page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
+    blocked = sum(bool(schedule.problem) for schedule in state.schedules.values())
+    page.gauge(
+        "tiflow_schedules_blocked", "Schedules that cannot start runs, for example behind a stuck run", blocked
+    )
 
 
 def write_executors(

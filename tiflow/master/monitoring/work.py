@@ -125,7 +125,7 @@ class WorkMetrics:
 
     def _count_run(self, draft: Draft, command: commands.FireSchedule) -> None:
         schedule = draft.schedules.get(command.name)
-        if schedule is not None and schedule.outcome is not None:
+        if schedule is not None and schedule.outcome is not None and not command.backfill:
             self._runs[schedule.outcome.kind] += 1
 
     def _count_group(self, draft: Draft, key: GroupKey, new: Group) -> None:

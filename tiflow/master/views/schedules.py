@@ -3,13 +3,13 @@
 from collections.abc import Iterable
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.sched.apply.schedules import runs_of
+from tiflow.sched.apply.schedules import backfill_runs, runs_of, state_of_run
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import ArchivedJob, Schedule
+from tiflow.sched.state.model import Schedule
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import Millis
 from tiflow.spec.notifications import kind_of
-from tiflow.views.records import RunInfo, ScheduleInfo
+from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo
 
 
 def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] = ()) -> ScheduleInfo:
@@ -30,7 +30,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         runs=tuple(
             RunInfo(
                 run.id,
-                run.state if isinstance(run, ArchivedJob) else state.job_states[run.uid],
+                state_of_run(state, run),
                 run.submitted_at_ms,
                 run.ended_at_ms or None,
             )
@@ -41,6 +41,24 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         on_success=kind_of(schedule.spec.on_success),
         follow_up=schedule.follow_up.id if schedule.follow_up else "",
         app=schedule.app,
+        backfill=_backfill_info(state, schedule),
+        history=tuple(PeriodInfo(*period) for period in schedule.history),
+    )
+
+
+def _backfill_info(state: State, schedule: Schedule) -> BackfillInfo | None:
+    backfill = schedule.backfill
+    if backfill is None:
+        return None
+    running = len(backfill_runs(state, schedule))
+    status = "ended"
+    if backfill.is_stopped:
+        status = "stopped"
+    elif backfill.pending or running:
+        status = "running"
+    next_at_ms = backfill.pending[0][0] if backfill.pending else None
+    return BackfillInfo(
+        status, backfill.total, backfill.started, running, backfill.concurrency, next_at_ms, backfill.error
     )
 
 

@@ -50,6 +50,7 @@ from tiflow.sched.state.commands import (
     SetLimit,
     SetProject,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     TaskEvents,
@@ -167,6 +168,7 @@ _ENDING = {
     RevokeCertificates,
     RevokeToken,
     SetHold,  # to move the cluster to larger disks
+    StopBackfill,
     StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }

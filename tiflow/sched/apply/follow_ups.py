@@ -75,7 +75,8 @@ def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause, key
     while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:
         uid += 1
     draft.revision = uid
-    spec = replace(spec, id=id, project=project, groups=tuple(replace(one, cause=cause) for one in spec.groups))
+    groups = tuple(replace(one, cause=cause, scheduled=owner.spec.scheduled) for one in spec.groups)
+    spec = replace(spec, id=id, project=project, groups=groups)
     # no client has an empty token; the size of the whole spec is an upper bound that the leader has measured
     job = Job(id, uid, spec, "", state.wall_ms, mod_revision=uid, spec_bytes=owner.spec_bytes, key=key)
     add_job(draft, with_delay(job, state))

@@ -61,6 +61,8 @@ from tiflow.sched.apply.schedules import (
     pause_schedule,
     put_schedule,
     rewind_schedule,
+    start_backfill,
+    stop_backfill,
     trigger_schedule,
 )
 from tiflow.sched.apply.settle import settle
@@ -120,7 +122,9 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
+    StartBackfill,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     SuspendJob,
@@ -301,6 +305,8 @@ HANDLERS: dict[type, Handler] = {
     FireSchedule: fire_schedule,
     PauseSchedule: pause_schedule,
     TriggerSchedule: trigger_schedule,
+    StartBackfill: start_backfill,
+    StopBackfill: stop_backfill,
     DeployApp: deploy_app,
     DeleteApp: delete_app,
     DrainExecutor: drain_executor,

@@ -6,7 +6,7 @@ time that the schedule waits for, so each time is handled once, even if the lead
 
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Rejected, ResourceExhausted
 from tiflow.sched.apply.follow_ups import follow_schedule
 from tiflow.sched.apply.jobs import Submitted, cancel, start_job, submit_once
 from tiflow.sched.apply.projects import check_not_deleted
@@ -17,19 +17,25 @@ from tiflow.sched.state.commands import (
     PauseSchedule,
     PutSchedule,
     RewindSchedule,
+    StartBackfill,
+    StopBackfill,
     TriggerSchedule,
 )
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent, RunOutcome
-from tiflow.sched.state.model import ArchivedJob, Job, Schedule
+from tiflow.sched.state.model import ArchivedJob, Backfill, Job, JobState, Schedule, job_state
 from tiflow.sched.state.quota import JOB_BYTES, Level, check_quota
 from tiflow.sched.state.tables import Tables
 from tiflow.spec import names
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import JobSpec, Millis
+from tiflow.spec.model import JobSpec, Millis, ScheduledTime
 from tiflow.spec.steps import Need
 
-PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
+# These numbers are a part of the format.
+PERIODS_MAX = 20  #: in `Schedule.handled_ms`
+HISTORY_MAX = 200  #: periods in `Schedule.history`
+STUCK_TIMES, STUCK_MS = 10, 3_600_000  #: a run is stuck when it has blocked so many times, or the times of this span
+BACKFILL_RETRY_MS = 10_000
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -82,12 +88,23 @@ def write_schedule(draft: Draft, command: PutSchedule, app: str = "") -> Schedul
     if known is not None:
         # the last period ends with the next time of the old cron line, which may be much later than that of the new
         handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
-        fields = ("created_at_ms", "last_at_ms", "outcome", "runs", "archived_runs", "follow_up")
+        fields = (
+            "created_at_ms",
+            "last_at_ms",
+            "outcome",
+            "runs",
+            "archived_runs",
+            "follow_up",
+            "backfill",
+            "history",
+        )
         kept = {name: getattr(known, name) for name in fields}
         is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, paused)
         schedule = replace(schedule, handled_ms=handled_ms, **kept)
         if is_same:
             schedule = replace(schedule, next_at_ms=known.next_at_ms, handled_ms=known.handled_ms)
+        if (known.cron, known.timezone) != (command.cron, command.timezone):
+            schedule = _without_pending_times(schedule, "the times of the schedule were changed")
     draft.schedules[command.name] = schedule
     return schedule
 
@@ -119,22 +136,37 @@ def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:
 def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
     """Start a run of a schedule now. Return its job."""
     state, schedule = draft.state, find_schedule(draft.state, command.name)
-    spec = spec_of_run(schedule, command)
     known = state.jobs.get(command.job_id)
-    if known is None and len(active_runs(state, schedule)) >= state.bounds.schedule_runs_max:
-        raise ResourceExhausted(
-            f"schedule {schedule.name} can have at most {state.bounds.schedule_runs_max} active runs; cancel some"
-        )
-    job = submit_once(draft, spec, command)
+    if known is not None and known.token != command.token:  # two requests were made in the same millisecond
+        command = replace(command, job_id=_free_id(state, command.job_id))
+    job = submit_once(draft, spec_of_run(schedule, command), command)
     if isinstance(job, Job) and job.uid == state.revision:
+        _make_room(draft, schedule)
         _warn_of_empty_groups(draft, schedule, job, command)
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
     return job
 
 
+def _make_room(draft: Draft, schedule: Schedule) -> None:
+    """Apply `overlap` for a new run: cancel the active runs, or raise an error if the new run must not start."""
+    active, most = active_runs(draft.state, schedule), draft.state.bounds.schedule_runs_max
+    if active and schedule.overlap == "skip":
+        raise FailedPrecondition(
+            f'schedule {schedule.name} has overlap = "skip", and its run {active[-1].id} has not ended; wait for that '
+            "run, or cancel it"
+        )
+    if len(active) >= most:
+        raise ResourceExhausted(f"schedule {schedule.name} can have at most {most} active runs; cancel some")
+    if schedule.overlap == "replace":
+        for run in active:
+            cancel(draft, run)
+
+
 def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
     """Start the run of a schedule that is due. Return its job; None: no run was started for this time."""
     state, schedule = draft.state, draft.state.schedules.get(command.name)
+    if schedule is not None and command.backfill:
+        return _fire_backfill(draft, schedule, command)
     if schedule is None or schedule.uid != command.uid or schedule.paused or not schedule.next_at_ms:
         return None
     if command.due_at_ms != schedule.next_at_ms or not schedule.next_at_ms <= command.at_ms <= state.wall_ms:
@@ -142,6 +174,9 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
     if 0 < command.next_at_ms <= command.at_ms:
         return None
     job, outcome = _run(draft, schedule, command)
+    was_reported = outcome.is_stuck and outcome.times_blocked > 1 and schedule.is_blocked
+    if outcome.kind == "postponed":
+        schedule = _with_postponed(schedule, command)
     schedule = replace(
         schedule,
         last_at_ms=command.at_ms,
@@ -149,7 +184,7 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
         outcome=outcome,
         handled_ms=_handled_after(schedule, command),
     )
-    if outcome.is_blocked or outcome.kind == "missed":
+    if (outcome.is_blocked and not was_reported) or outcome.kind == "missed":
         schedule = follow_schedule(draft, schedule)
     draft.schedules[schedule.name] = _with_run(draft, schedule, job) if job else schedule
     return job
@@ -174,8 +209,13 @@ def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
     return at_ms
 
 
+def _period_of(command: FireSchedule) -> tuple[Millis, Millis]:
+    """Return the period from the time of a run to the following time, so that the periods of runs are adjacent."""
+    return command.at_ms, command.next_at_ms or command.at_ms + 1
+
+
 def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Millis, Millis], ...]:
-    new = [(command.at_ms, command.next_at_ms or command.at_ms + 1)] if command.job_id else []
+    new = [_period_of(command)] if command.job_id else []
     periods = merged([*schedule.handled_ms, *new])
     if len(periods) > PERIODS_MAX:  # the oldest gap can no longer run
         periods[:2] = [(periods[0][0], periods[1][1])]
@@ -186,6 +226,12 @@ def runs_of(state: Tables, schedule: Schedule) -> list[Job | ArchivedJob]:
     """Return the runs that a schedule lists, oldest first."""
     archived = {run.uid: run for run in schedule.archived_runs}
     return [run for uid in schedule.runs if (run := state.job_of(uid) or archived.get(uid)) is not None]
+
+
+def state_of_run(state: Tables, run: Job | ArchivedJob) -> str:
+    if isinstance(run, ArchivedJob):
+        return run.state
+    return state.job_states[run.uid]
 
 
 def set_archived_run(draft: Draft, uid: int, run: ArchivedJob | None) -> None:
@@ -209,21 +255,37 @@ def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job |
         return None, RunOutcome("missed")
     if first_unhandled(schedule, command.at_ms) != command.at_ms:
         return None, RunOutcome("skipped")
+    if _is_busy_with_backfill(draft.state, schedule):
+        return None, _count_blocked(schedule, command, RunOutcome("postponed", live[-1].id))
     if live and schedule.overlap == "skip":
-        return None, RunOutcome("skipped", live[-1].id)
+        return None, _count_blocked(schedule, command, RunOutcome("skipped", live[-1].id))
     if len(live) >= draft.state.bounds.schedule_runs_max:
         return None, RunOutcome("skipped", active_runs=len(live))
+    key = derive_key(draft.state.origin, schedule.spec.project, "run", schedule.name, command.at_ms)
+    return _start_run(draft, schedule, command, key)
+
+
+def _count_blocked(schedule: Schedule, command: FireSchedule, outcome: RunOutcome) -> RunOutcome:
+    """Count a time that an earlier run has blocked, and decide whether that run is stuck."""
+    times, was_stuck = 1, False
+    if schedule.outcome is not None and schedule.outcome.job_id == outcome.job_id:
+        times, was_stuck = schedule.outcome.times_blocked + 1, schedule.outcome.is_stuck
+    is_stuck = was_stuck or times >= STUCK_TIMES or times * (command.next_at_ms - command.at_ms) >= STUCK_MS
+    if outcome.kind == "postponed" and times == 1:  # the run of the backfill may have only just begun
+        is_stuck = False
+    return replace(outcome, times_blocked=times, is_stuck=is_stuck)
+
+
+def _start_run(draft: Draft, schedule: Schedule, command: FireSchedule, key: str) -> tuple[Job | None, RunOutcome]:
+    """Start a run for which the caller has checked `overlap`."""
     if command.failure:
         return None, RunOutcome("failed", detail=command.failure)
     try:
         spec, token = spec_of_run(schedule, command), f"{schedule.uid}/{command.at_ms}"
-        key = derive_key(draft.state.origin, spec.project, "run", schedule.name, command.at_ms)
         job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms, key)
     except Rejected as refusal:
         return None, RunOutcome("rejected", detail=str(refusal))
-    if schedule.overlap == "replace":
-        for run in live:
-            cancel(draft, run)
+    _make_room(draft, schedule)
     return job, RunOutcome("started", job.id, detail=_warn_of_empty_groups(draft, schedule, job, command))
 
 
@@ -242,21 +304,28 @@ def _warn_of_empty_groups(draft: Draft, schedule: Schedule, run: Job, command: F
 
 
 def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> JobSpec:
-    """Return the spec of a run, with the items that the command contains."""
+    """Return the spec of a run, with the time and the items that the command contains."""
     groups = list(schedule.spec.groups)
     for at, group in enumerate(groups):
         if group.items_from and group.name in command.items:
             count, items = command.items[group.name]
             group = replace(group, keys_by_item=group.name in command.distinct)
             groups[at] = replace(group, count=count, items=items, items_glob="", items_file="")
+    if command.local_time:
+        period = _period_of(command) if isinstance(command, FireSchedule) else (0, 0)
+        scheduled = ScheduledTime(command.local_time, schedule.timezone, command.job_id, *period)
+        groups = [replace(group, scheduled=scheduled) for group in groups]
     return replace(schedule.spec, id=command.job_id, groups=tuple(groups))
 
 
 def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
-    """Return the schedule with the new run. It forgets its oldest ended runs, which stay like any other job."""
+    """Return the schedule with the new run. It forgets its oldest ended runs, which stay like any other job.
+    Succeeded runs are counted separately, so that they never displace a failed run."""
     runs = runs_of(draft.state, schedule)
-    ended = [run.uid for run in runs if run.ended_at_ms]
-    forgotten = set(ended[: -draft.state.bounds.schedule_ended_runs])
+    succeeded = [run.uid for run in runs if state_of_run(draft.state, run) == JobState.SUCCEEDED]
+    failed = [run.uid for run in runs if run.ended_at_ms and run.uid not in succeeded]
+    most = draft.state.bounds.schedule_ended_runs
+    forgotten = {*succeeded[:-most], *failed[:-most]}
     listed = [run.uid for run in runs if run.uid not in forgotten]
     archived = tuple(run for run in schedule.archived_runs if run.uid not in forgotten)
     return replace(schedule, runs=(*listed, job.uid), archived_runs=archived)
@@ -268,3 +337,164 @@ def find_schedule(state: Tables, name: str) -> Schedule:
     if schedule is None:
         raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
     return schedule
+
+
+def _free_id(state: Tables, run_id: str) -> str:
+    """Return the id of a run, with a number at its end if the same time already has a run."""
+    free, number = run_id, 1
+    while free in state.jobs or free in state.archived_jobs.uids:
+        number += 1
+        free = f"{run_id}_{number}"
+    return free
+
+
+# ---- how the runs have ended
+
+
+def end_run(draft: Draft, job: Job) -> None:
+    """Record the end of a job in its schedule, if the job is a run. The schedule need not list the run anymore."""
+    name, time = job.id.rpartition("-")[0], job.spec.scheduled
+    schedule = draft.schedules.get(name, draft.state.schedules.get(name))
+    if schedule is None or time is None or time.run_id != job.id:
+        return
+    if schedule.outcome is not None and schedule.outcome.job_id == job.id:
+        schedule = replace(schedule, outcome=replace(schedule.outcome, is_stuck=False))
+    if time.at_ms < time.until_ms:
+        state = "succeeded" if job_state(job, draft.groups_of(job)) is JobState.SUCCEEDED else "failed"
+        schedule = _with_history(schedule, time, state)
+    draft.schedules[name] = schedule
+
+
+def _with_history(schedule: Schedule, time: ScheduledTime, state: str) -> Schedule:
+    before = [(start, min(stop, time.at_ms), old) for start, stop, old in schedule.history if start < time.at_ms]
+    after = [(max(start, time.until_ms), stop, old) for start, stop, old in schedule.history if stop > time.until_ms]
+    history: list[tuple[Millis, Millis, str]] = []
+    for start_ms, stop_ms, its_state in (*before, (time.at_ms, time.until_ms, state), *after):
+        if history and history[-1][1:] == (start_ms, its_state):
+            start_ms = history.pop()[0]
+        history.append((start_ms, stop_ms, its_state))
+    while len(history) > HISTORY_MAX:
+        history[:2] = [(history[0][0], history[1][1], "unknown")]
+    return replace(schedule, history=tuple(history))
+
+
+def state_at(schedule: Schedule, at_ms: Millis) -> str:
+    """Return the state of a time in `Schedule.history`; "missing" if no run for that time has ended."""
+    return next((state for start_ms, stop_ms, state in schedule.history if start_ms <= at_ms < stop_ms), "missing")
+
+
+def time_of(run: Job) -> Millis:
+    """Return the time of the schedule that a run is for; 0 if the run was started by hand."""
+    return run.spec.scheduled.at_ms if run.spec.scheduled else 0
+
+
+# ---- backfills
+
+
+def start_backfill(draft: Draft, command: StartBackfill) -> Schedule:
+    state, schedule = draft.state, find_schedule(draft.state, command.name)
+    if schedule.backfill and schedule.backfill.token == command.token:
+        return schedule
+    if schedule.backfill and schedule.backfill.pending:
+        raise FailedPrecondition(
+            f"schedule {schedule.name} already has a backfill; wait for it, or run `tiflow backfill {schedule.name} "
+            "--stop`"
+        )
+    if schedule.uid != command.uid:
+        raise FailedPrecondition(f"schedule {schedule.name} was changed in the meantime; run the command again")
+    most = state.bounds.schedule_runs_max // 2  # regular runs need room, too
+    if not 1 <= command.concurrency <= most:
+        raise InvalidArgument(f"concurrency = {command.concurrency}: must be between 1 and {most}")
+    if command.concurrency > 1 and schedule.overlap != "allow":
+        raise FailedPrecondition(
+            f'concurrency = {command.concurrency}: schedule {schedule.name} has overlap = "{schedule.overlap}", so '
+            'it has one run at a time; deploy it with overlap = "allow", or remove concurrency'
+        )
+    until_ms = max((stop_ms for _, stop_ms in command.periods), default=0)
+    backfill = Backfill(
+        state.revision,
+        command.token,
+        command.periods,
+        until_ms,
+        command.total,
+        command.concurrency,
+        command.skips_succeeded,
+    )
+    schedule = draft.schedules[schedule.name] = replace(schedule, backfill=backfill)
+    return schedule
+
+
+def stop_backfill(draft: Draft, command: StopBackfill) -> Schedule:
+    schedule = draft.schedules[command.name] = _without_pending_times(find_schedule(draft.state, command.name), "")
+    return schedule
+
+
+def _without_pending_times(schedule: Schedule, reason: str) -> Schedule:
+    if schedule.backfill is None or not schedule.backfill.pending:
+        return schedule
+    return replace(schedule, backfill=replace(schedule.backfill, pending=(), is_stopped=True, error=reason))
+
+
+def backfill_runs(state: Tables, schedule: Schedule) -> list[Job]:
+    """Return the active runs for the times that the backfill of a schedule was asked for."""
+    backfill = schedule.backfill
+    if backfill is None:
+        return []
+    return [
+        run for run in active_runs(state, schedule) if run.uid > backfill.uid and 0 < time_of(run) < backfill.until_ms
+    ]
+
+
+def next_backfill_ms(state: Tables, schedule: Schedule) -> Millis | None:
+    """Return the time whose run the backfill may start now; None if it must wait, or has no times left."""
+    backfill, active = schedule.backfill, active_runs(state, schedule)
+    if backfill is None or not backfill.pending or (active and schedule.overlap != "allow"):
+        return None
+    if len(backfill_runs(state, schedule)) >= backfill.concurrency or len(active) >= state.bounds.schedule_runs_max:
+        return None
+    at_ms = backfill.pending[0][0]
+    if at_ms in map(time_of, active):
+        return None
+    return at_ms
+
+
+def _fire_backfill(draft: Draft, schedule: Schedule, command: FireSchedule) -> Job | None:
+    state, backfill = draft.state, schedule.backfill
+    if backfill is None or (schedule.uid, backfill.uid) != (command.uid, command.backfill):
+        return None
+    if command.at_ms != next_backfill_ms(state, schedule):
+        return None
+    (_, stop_ms), *pending = backfill.pending
+    if command.at_ms < command.next_at_ms < stop_ms:
+        pending.insert(0, (command.next_at_ms, stop_ms))
+    advanced = replace(backfill, pending=tuple(pending), error="")
+    if backfill.skips_succeeded and state_at(schedule, command.at_ms) == "succeeded":
+        draft.schedules[schedule.name] = replace(schedule, backfill=replace(advanced, total=backfill.total - 1))
+        return None
+    key = derive_key(state.origin, schedule.spec.project, "backfill", schedule.name, backfill.token, command.at_ms)
+    job, outcome = _start_run(draft, schedule, replace(command, job_id=_free_id(state, command.job_id)), key)
+    if job is None:
+        backfill = replace(backfill, error=outcome.detail, retry_at_ms=state.now_ms + BACKFILL_RETRY_MS)
+    else:
+        backfill = replace(advanced, started=backfill.started + 1)
+        schedule = _with_run(draft, schedule, job)
+    draft.schedules[schedule.name] = replace(schedule, backfill=backfill)
+    return job
+
+
+def _is_busy_with_backfill(state: Tables, schedule: Schedule) -> bool:
+    """Whether a regular time must wait for the backfill, so that filling old gaps does not leave a new one.
+
+    The runs for postponed times postpone no further times. Otherwise a backfill with slow runs would never end.
+    """
+    backfill = schedule.backfill
+    if backfill is None or backfill.is_stopped or schedule.overlap == "allow":
+        return False
+    return len(backfill.pending) < 2 * HISTORY_MAX and bool(backfill_runs(state, schedule))
+
+
+def _with_postponed(schedule: Schedule, command: FireSchedule) -> Schedule:
+    backfill = schedule.backfill
+    assert backfill is not None
+    pending = tuple(merged([*backfill.pending, _period_of(command)]))
+    return replace(schedule, backfill=replace(backfill, pending=pending, total=backfill.total + 1))

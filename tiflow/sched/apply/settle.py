@@ -7,6 +7,7 @@ from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
+from tiflow.sched.apply.schedules import end_run
 from tiflow.sched.apply.steps import end_in_parent, take_results
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -57,6 +58,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
             draft.groups[uid, groups[0].name] = replace(groups[0], holds=())
         if job.parent:
             end_in_parent(draft, job)
+        if job.spec.scheduled:
+            end_run(draft, job)
         if job.spec.on_failure or job.spec.on_success:
             draft.jobs[job.id] = follow_job(draft, job)
 

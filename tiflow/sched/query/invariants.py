@@ -212,7 +212,7 @@ def _check_schedule(state: State, schedule: Schedule) -> None:
     assert schedule.uid <= schedule.mod_revision <= state.revision, schedule
     assert list(schedule.runs) == sorted(set(schedule.runs)), schedule
     runs_max = (
-        state.bounds.schedule_runs_max + state.bounds.schedule_ended_runs
+        state.bounds.schedule_runs_max + 2 * state.bounds.schedule_ended_runs
     )  # including ended runs that were retried
     assert len(active_runs(state, schedule)) <= runs_max, schedule
 
@@ -338,6 +338,7 @@ def _check_indexes(state: State) -> None:
         "waiting",
         "closing",
         "fires",
+        "backfills",
         "finished",
         "kept",
         "usage",

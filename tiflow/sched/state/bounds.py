@@ -30,7 +30,7 @@ class Bounds(Record, frozen=True):
     app_versions_kept: int = 10  #: earlier versions of an app that stay for rollbacks, even if no job uses them
     schedules_max: int = 1_000  #: per project
     schedule_runs_max: int = 100  #: active runs per schedule
-    schedule_ended_runs: int = 10  #: ended runs that a schedule lists; at least 1
+    schedule_ended_runs: int = 10  #: succeeded runs that a schedule lists, and as many other ended runs; at least 1
 
     pool_groups_max: int = 1_000  #: groups of an open job at the same time, without dropped ones
     pool_tasks_max: int = 10_000_000  #: tasks in these groups

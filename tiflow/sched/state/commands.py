@@ -324,6 +324,26 @@ class FireSchedule(Record, frozen=True, tag=17):
     failure: str = ""  #: why the items cannot be read; there is no run then
     spec_bytes: int = 0
     distinct: tuple[str, ...] = ()  #: the groups whose `items` all differ; set by `admit`, because it can take long
+    local_time: str = ""  #: `at_ms` as in `ScheduledTime.local`
+    backfill: int = 0  #: uid of the backfill that waits for this time; 0: it is a regular time
+
+
+class StartBackfill(Record, frozen=True, tag=131):
+    """Begin to start the runs for past times of a schedule. Idempotent by `token`. See `Backfill` for the fields."""
+
+    name: str
+    uid: int  #: of the schedule from which the leader has computed the times
+    token: Token
+    periods: tuple[tuple[Millis, Millis], ...]
+    total: int
+    concurrency: int = 1
+    skips_succeeded: bool = False
+
+
+class StopBackfill(Record, frozen=True, tag=132):
+    """Start no more runs for the backfill of a schedule. Idempotent."""
+
+    name: str
 
 
 class RewindSchedule(Record, frozen=True, tag=35):
@@ -345,7 +365,7 @@ class PauseSchedule(Record, frozen=True, tag=21):
 
 
 class TriggerSchedule(Record, frozen=True, tag=22):
-    """Start a run of a schedule now, even if other runs have not ended. Idempotent by `token`, like SubmitJob."""
+    """Start a run of a schedule now, if its `overlap` allows that. Idempotent by `token`, like SubmitJob."""
 
     name: str
     job_id: str
@@ -355,6 +375,7 @@ class TriggerSchedule(Record, frozen=True, tag=22):
     by: str = ""
     spec_bytes: int = 0
     distinct: tuple[str, ...] = ()  #: see FireSchedule
+    local_time: str = ""  #: the time of the request, as in `ScheduledTime.local`
 
 
 class ScheduleStart(Record, frozen=True):
@@ -778,6 +799,8 @@ AnyCommand: TypeAlias = (
     | UpdateJob
     | RebindJobs
     | RewindSchedule
+    | StartBackfill
+    | StopBackfill
     | NoteBuild
     | RecordSteps
     | SuspendJob

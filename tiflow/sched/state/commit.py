@@ -430,6 +430,7 @@ class State(Tables):
     def _index_schedule(self, old: Schedule | None, schedule: Schedule | None) -> None:
         if old is not None:
             self._charge(old.spec.project, -quota.JOB_BYTES - old.spec_bytes)
+            self.backfills.discard(old.name)
             for uid in old.runs:
                 self.schedule_of.pop(uid, None)
             if time := _fire_time(old):
@@ -458,6 +459,8 @@ class State(Tables):
 
     def _index_runs_and_time(self, schedule: Schedule) -> None:
         self.schedule_of.update(dict.fromkeys(schedule.runs, schedule.name))
+        if schedule.backfill and schedule.backfill.pending:
+            self.backfills.add(schedule.name)
         if time := _fire_time(schedule):
             insort(self.fires, time)
 

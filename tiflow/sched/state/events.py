@@ -80,17 +80,19 @@ class JobEvent(Record, frozen=True):
 class RunOutcome(Record, frozen=True):
     """What a schedule did at a time when a run was due."""
 
-    kind: Literal["started", "missed", "skipped", "failed", "rejected"]
-    job_id: str = ""  #: started: the new run; skipped: the earlier run that has not ended
+    kind: Literal["started", "missed", "skipped", "postponed", "failed", "rejected"]
+    job_id: str = ""  #: started: the new run; skipped, postponed: the earlier run that has not ended
     #: skipped: number of runs that have not ended, if it has reached the limit. If neither this field nor `job_id` is
     #: set, the run was skipped because it had started early
     active_runs: int = 0
     detail: str = ""  #: started: a warning; failed, rejected: the error
+    times_blocked: int = 0  #: how many times in a row the run `job_id` has kept from starting
+    is_stuck: bool = False  #: whether that has gone on for so long that it needs attention
 
     @property
     def is_blocked(self) -> bool:
         """Whether no run was started, for a reason that `overlap` and `missed` of the schedule do not ask for."""
-        return self.kind in ("failed", "rejected") or self.active_runs > 0
+        return self.kind in ("failed", "rejected") or self.active_runs > 0 or self.is_stuck
 
     @property
     def message(self) -> str:
@@ -102,6 +104,10 @@ class RunOutcome(Record, frozen=True):
                 return f"started {self.job_id}"
             case "missed":
                 return "missed: there was no leader at that time"
+            case _ if self.is_stuck:
+                return f"{self.kind}: {self.job_id} has not ended and seems stuck; blocked runs: {self.times_blocked}"
+            case "postponed":
+                return "postponed: it runs at the end of the backfill"
             case "skipped" if self.job_id:
                 return f"skipped: {self.job_id} has not ended"
             case "skipped" if self.active_runs:

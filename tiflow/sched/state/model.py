@@ -401,6 +401,26 @@ class ArchivedJob(Record, frozen=True):
     expired: bool = False  #: whether the job has left the masters; the metadata database may still have it
 
 
+class Backfill(Record, frozen=True):
+    """Starts the runs for past times of a schedule, oldest first. It stays as a report until the next backfill.
+
+    Each period of `pending` begins with a time of the schedule. The command that starts the run for the first time
+    also moves the start of that period to the following time, so no time runs twice, whoever the leader is.
+    """
+
+    uid: int  #: revision of its StartBackfill
+    token: str
+    pending: tuple[tuple[Millis, Millis], ...]  #: sorted periods [start, stop) whose times still need their run
+    until_ms: Millis  #: end of the requested times; later ones are regular times that were postponed
+    total: int  #: number of its times
+    concurrency: int
+    skips_succeeded: bool  #: whether a time is left out if it has succeeded since the request
+    started: int = 0
+    is_stopped: bool = False
+    error: str = ""  #: why the next run could not start, or why a deploy has stopped the backfill
+    retry_at_ms: Millis = 0  #: log time of the next try after an error
+
+
 class Schedule(Record, frozen=True):
     """A job that is started periodically. Its times are wall clock times that the leader computed: the state machine
     does not interpret cron lines or time zones."""
@@ -427,6 +447,10 @@ class Schedule(Record, frozen=True):
     archived_runs: tuple[ArchivedJob, ...] = ()  #: those of `runs` that were archived
     follow_up: FollowUp | None = None  #: the newest one for a run that could not start
     app: str = ""  #: key of the app that declares it; only a deploy of that app can change or delete it
+    backfill: Backfill | None = None
+    #: sorted periods (start, stop, state): whether the last runs for their times have "succeeded" or "failed". This
+    #: outlives the runs. When there are too many periods, the oldest become one with the state "unknown"
+    history: tuple[tuple[Millis, Millis, str], ...] = ()
 
     @property
     def note(self) -> str:
@@ -437,6 +461,15 @@ class Schedule(Record, frozen=True):
     def is_blocked(self) -> bool:
         """Whether the schedule is active, but could not start its last run."""
         return not self.paused and self.outcome is not None and self.outcome.is_blocked
+
+    @property
+    def problem(self) -> str:
+        """Why the schedule or its backfill cannot start runs; "" if nothing needs attention."""
+        if self.is_blocked:
+            return self.note
+        if self.backfill and self.backfill.pending and self.backfill.error:
+            return f"backfill: {self.backfill.error}"
+        return ""
 
 
 class Release(Record, frozen=True):

@@ -102,7 +102,7 @@ class Schema(Values, Generic[_Gone]):
     #: only the projects that have settings
     projects: dict[str, Project | _Gone] = _table(Project, key="name")
     schedules: dict[str, Schedule | _Gone] = _table(
-        Schedule, key="name", size=lambda row: row.spec_bytes + 100 * len(row.archived_runs)
+        Schedule, key="name", size=lambda row: row.spec_bytes + 100 * len(row.archived_runs) + 30 * len(row.history)
     )
     apps: dict[str, App | _Gone] = _table(
         App, key="name", size=lambda row: sum(release.spec_bytes for release in row.releases)

@@ -311,6 +311,7 @@ class Tables(StateSchema):
         self.alarms: list[Millis] = []  #: heap of the times after `now_ms` at which retries are due, rounded up
         self.alarm_set: set[Millis] = set()  #: the same times; never iterated, because the order of a set varies
         self.deadlines = SortedRows(2)  #: (at_ms, job uid)
+        self.backfills: set[str] = set()  #: names of the schedules whose backfill has times left
         self.fires: list[tuple[Millis, str]] = []  #: sorted (next_at_ms, name) of the schedules that wait for a time
         self.due: dict[GroupKey, list[tuple[Millis, int]]] = {}  #: heaps of (due_at_ms, index); some are stale
         self.lost: dict[GroupKey, dict[int, None]] = {}  #: indexes of the retries with `has_own_rules`

@@ -111,7 +111,12 @@ def called_group(function: AppFunction, own: GroupSpec, call: Call) -> GroupSpec
     declared = function.job.groups[0]
     of_tasks = tuple(attachment for attachment in own.attachments if attachment.stop)
     group = replace(
-        declared, count=own.count, items=own.items, attachments=(*declared.attachments, *of_tasks), cause=own.cause
+        declared,
+        count=own.count,
+        items=own.items,
+        attachments=(*declared.attachments, *of_tasks),
+        cause=own.cause,
+        scheduled=own.scheduled,
     )
     if call.overrides is not None:
         for path in call.explicit:

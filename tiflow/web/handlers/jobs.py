@@ -6,7 +6,7 @@ from contextlib import aclosing, suppress
 from random import SystemRandom
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct, defstruct, msgpack
+from msgspec import Meta, Struct, defstruct, json, msgpack
 from msgspec.structs import asdict, fields, replace
 
 from tiflow.base.clock import SystemClock
@@ -68,8 +68,13 @@ class TaskFilter(Paging, frozen=True):
 
 
 class ScheduleSettings(Parameters, frozen=True):
+    """The runs are `job`, or calls of the deployed `function` (APP/FUNCTION) with `args` and `kwargs`."""
+
     cron: str
-    job: JobFile
+    job: JobFile | None = None
+    function: str = ""
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
     timezone: str = "UTC"
     overlap: Literal["skip", "allow", "replace"] = "skip"
     missed: Literal["skip", "run-once"] = "skip"
@@ -221,12 +226,20 @@ def _existing(job: JobInfo) -> JobInfo:
 
 
 async def put_schedule(call: Call) -> ScheduleInfo:
-    if not isinstance(job := call.body.get("job"), dict):
+    job = call.body.get("job")
+    if not isinstance(job, dict) and not call.body.get("function"):
         raise InvalidArgument('job: must be an object with the keys of a job file, for example {"argv": ["date"]}')
-    given = asdict(convert(call.body | {"job": {}}, ScheduleSettings if call.path else NewSchedule))
+    given = asdict(convert(call.body | {"job": None}, ScheduleSettings if call.path else NewSchedule))
     given |= {"replaces": bool(call.path), **call.path}
     del given["job"]
-    return await call.ask(api.CreateSchedule(**given, spec=await _spec(call, job, "job"), token=call.token()))
+    arguments = [given.pop("args"), given.pop("kwargs")]
+    if job is None:
+        given |= {"spec": JobSpec("", ()), "arguments": api.JsonArguments(json.encode(arguments))}
+    elif given["function"] or any(arguments):
+        raise InvalidArgument("job: conflicts with function, args and kwargs; remove one of them")
+    else:
+        given["spec"] = await _spec(call, job, "job")
+    return await call.ask(api.CreateSchedule(**given, token=call.token()))
 
 
 async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:

@@ -1,0 +1,211 @@
+"""Backfills, the history of a schedule, and stuck runs. The leader's own functions make the commands."""
+
+from collections import Counter
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from tests.unit.sched.support import Cluster
+from tests.unit.sched.test_schedules import MINUTE_MS, SPEC, finish, put
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.master.api.schedules import backfill_times
+from tiflow.master.leader.schedules import due_backfills, due_fires
+from tiflow.rpc import api
+from tiflow.sched.apply import schedules
+from tiflow.sched.apply.schedules import active_runs, state_at, time_of
+from tiflow.sched.state.bitsets import merged
+from tiflow.sched.state.commands import CancelJob, RetryTasks, StartBackfill, StopBackfill, TriggerSchedule
+from tiflow.sched.state.model import Job, Schedule
+from tiflow.spec.cron import iso_local, parse_period, schedule_of
+
+NOW_MS, _ = parse_period("2030-01-01", "UTC")
+
+
+class Scheduled(Cluster):
+    """A cluster with one schedule, which fires each minute by default."""
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__()
+        self.now_ms = NOW_MS
+        put(self, **fields)
+
+    @property
+    def own(self) -> Schedule:
+        return self.state.schedules["s"]
+
+    def times(self, start: str, end: str, *only: str) -> dict[int, int]:
+        return backfill_times(self.own, api.StartBackfill("s", start, end, "t", only=only), self.now_ms)
+
+    def backfill(self, count: int, *only: str, concurrency: int = 1) -> list[int]:
+        times = self.times("2025-01-01", f"2025-01-01T00:{count - 1:02}", *only)
+        token, periods = str(self.state.revision), tuple(merged(times.items()))
+        command = StartBackfill("s", self.own.uid, token, periods, len(times), concurrency, bool(only))
+        assert self.apply(command).backfill == self.apply(command).backfill
+        return list(times)
+
+    def next_run(self) -> Job:
+        (command,) = due_backfills(self.state, self.now_ms)
+        return self.apply(command)
+
+    def tick(self) -> Job:
+        self.now_ms = self.own.next_at_ms
+        (command,) = due_fires(self.state, self.now_ms)
+        return self.apply(command)
+
+
+ACTIONS = ("fire", "fire", "repeat", "refuse", "succeed", "cancel", "tick", "deploy", "restore")
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.sampled_from(("skip", "allow", "replace")), st.lists(st.sampled_from(ACTIONS), min_size=10, max_size=40))
+def test_each_time_runs_once_and_in_order_whatever_happens(overlap: str, actions: list[str]):
+    cluster = Scheduled(overlap=overlap)
+    concurrency = 3 if overlap == "allow" else 1
+    past = cluster.backfill(6, concurrency=concurrency)
+    expected, sent = list(past), []
+
+    def act(action: str) -> None:
+        active, due = active_runs(cluster.state, cluster.own), due_backfills(cluster.state, 1 << 60)
+        sent.extend(due)
+        match action:
+            case "fire":
+                cluster.replies(*due)
+            case "repeat":  # deposed leaders
+                cluster.replies(*sent)
+            case "refuse":
+                cluster.replies(*(replace(command, failure="no items") for command in due))
+            case "succeed" if active:
+                finish(cluster, active[-1])
+            case "cancel" if active:
+                cluster.apply(CancelJob(active[0].id))
+            case "tick":
+                cluster.tick()
+                if overlap != "skip" or all(time_of(run) in past for run in active):
+                    expected.append(cluster.now_ms)
+            case "deploy":
+                put(cluster, overlap=overlap, replaces=True, token=str(cluster.state.revision))
+            case "restore":
+                cluster.machine.restore(b"".join(cluster.machine.snapshot()))
+        active = active_runs(cluster.state, cluster.own)
+        assert sum(time_of(run) in past or overlap != "allow" for run in active) <= concurrency
+
+    for action in actions:
+        act(action)
+    for action in ("succeed", "fire") * (len(expected) + 1):
+        act(action)
+
+    runs = sorted(cluster.state.jobs.values(), key=lambda run: run.uid)
+    assert Counter(map(time_of, runs)) == Counter(expected)
+    assert [time_of(run) for run in runs if time_of(run) in past] == past
+    assert cluster.own.backfill.started == cluster.own.backfill.total
+    for run in runs:
+        assert state_at(cluster.own, time_of(run)) == cluster.status(run).replace("canceled", "failed")
+
+
+@pytest.mark.parametrize(
+    ("day", "hours", "nightly"), [("2025-03-30", 23, "03:00:00+02:00"), ("2025-10-26", 25, "02:30:00+02:00")]
+)
+def test_a_date_is_a_local_day_when_clocks_change(day: str, hours: int, nightly: str):
+    zone = "Europe/Berlin"
+    assert len(Scheduled(cron="0 * * * *", timezone=zone).times(day, day)) == hours
+    (at_ms,) = Scheduled(cron="30 2 * * *", timezone=zone).times(day, day)
+    assert iso_local(at_ms, zone) == f"{day}T{nightly}"
+
+
+@pytest.mark.parametrize(
+    ("start", "message"),
+    [("2031-01-01", "no past time"), ("2025-01-01", "at most 10,000"), ("May", "not a date"), ("0001-01-01", "year")],
+)
+def test_a_bad_range_is_refused(start: str, message: str):
+    with pytest.raises(InvalidArgument, match=message):
+        Scheduled().times(start, "2032-01-01")
+
+
+def test_only_selects_by_the_history_and_leaves_out_a_time_that_a_retry_has_repaired():
+    cluster = Scheduled()
+    times = cluster.backfill(3)
+    finish(cluster, cluster.next_run())
+    cluster.apply(CancelJob((first := cluster.next_run()).id))
+    cluster.apply(CancelJob((second := cluster.next_run()).id))
+    assert list(cluster.times("2025-01-01", "2025-01-01T00:03", "missing")) == [times[2] + MINUTE_MS]
+    assert cluster.backfill(4, "failed") == times[1:]
+
+    cluster.apply(RetryTasks(first.id, "retry"))
+    cluster.event(*cluster.schedule(), "succeeded")
+
+    assert cluster.next_run() is None
+    again = cluster.next_run()
+    assert (again.id, schedule_of(again.id)) == (f"{second.id}_2", "s")
+    assert again.key != second.key
+
+
+def test_only_refuses_times_that_the_history_has_forgotten(monkeypatch):
+    monkeypatch.setattr(schedules, "HISTORY_MAX", 1)
+    cluster = Scheduled()
+    cluster.backfill(2)
+    finish(cluster, cluster.next_run())
+    cluster.apply(CancelJob(cluster.next_run().id))
+
+    with pytest.raises(FailedPrecondition, match="has forgotten"):
+        cluster.backfill(2, "missing")
+
+
+def test_one_backfill_runs_until_it_is_stopped_or_the_times_change():
+    cluster = Scheduled()
+    with pytest.raises(FailedPrecondition, match='overlap = "allow"'):
+        cluster.backfill(3, concurrency=2)
+    cluster.backfill(3)
+    (late,) = due_backfills(cluster.state, cluster.now_ms)
+    with pytest.raises(FailedPrecondition, match="already has a backfill"):
+        cluster.backfill(3)
+    cluster.apply(replace(late, failure="no items"))
+    assert (cluster.own.problem, due_backfills(cluster.state, cluster.now_ms)) == ("backfill: no items", [])
+
+    cluster.apply(StopBackfill("s"))
+    assert cluster.apply(late) is None
+    cluster.backfill(3)
+    assert cluster.apply(late) is None
+    put(cluster, cron="0 * * * *", replaces=True, token="new")
+    assert not cluster.state.backfills
+
+
+def test_succeeded_runs_do_not_displace_a_failed_one():
+    cluster = Scheduled()
+    cluster.limit(schedule_ended_runs=1)
+    cluster.apply(CancelJob((failed := cluster.tick()).id))
+    for _ in range(4):
+        finish(cluster, cluster.tick())
+
+    assert (cluster.own.runs[0], len(cluster.own.runs)) == (failed.uid, 3)
+
+
+def test_a_run_by_hand_follows_overlap():
+    skipping, replacing = Scheduled(), Scheduled(overlap="replace")
+    skipping.tick()
+    earlier = replacing.tick()
+    trigger = TriggerSchedule("s", "s-now", "t", skipping.now_ms)
+
+    with pytest.raises(FailedPrecondition, match="has not ended"):
+        skipping.apply(trigger)
+    replacing.apply(trigger)
+    assert replacing.status(earlier) == "canceled"
+
+
+@pytest.mark.parametrize(("cron", "skips"), [("* * * * *", 10), ("30 2 * * *", 1)])
+def test_a_stuck_run_is_reported_once_and_needs_attention_until_it_ends(cron: str, skips: int):
+    cluster = Scheduled(cron=cron, spec=replace(SPEC, on_failure=SPEC))
+    run = cluster.tick()
+    for _ in range(skips):
+        assert (cluster.own.problem, cluster.own.follow_up) == ("", None)
+        cluster.tick()
+    alarm = cluster.own.follow_up
+    finish(cluster, cluster.state.jobs[alarm.id])
+    cluster.tick()
+
+    assert f"{run.id} has not ended and seems stuck" in cluster.own.problem
+    assert cluster.own.follow_up == alarm
+    finish(cluster, run)
+    assert not cluster.own.problem

@@ -1,0 +1,77 @@
+"""`tiflow.SCHEDULED`: the default of a parameter that receives the time that a run of a schedule is for."""
+
+import inspect
+import re
+from collections.abc import Callable
+from datetime import date, datetime
+from typing import Any
+
+from tiflow.base.task_variables import task_variables
+from tiflow.errors import FailedPrecondition
+
+
+class _Scheduled:
+    """The default of a parameter that receives the scheduled time of the run, in the time zone of its schedule.
+
+    The value is a `datetime.date` if the parameter is annotated so, and otherwise a `datetime.datetime`. A call
+    outside of a scheduled run must pass the argument itself.
+    """
+
+    def __repr__(self) -> str:
+        return "tiflow.SCHEDULED"
+
+    def __format__(self, spec: str) -> str:
+        raise TypeError("tiflow.SCHEDULED must be a default in a task or workflow; use tiflow.current().scheduled_at")
+
+    def __reduce__(self) -> str:
+        return "SCHEDULED"
+
+
+SCHEDULED: Any = _Scheduled()
+
+
+def scheduled_at() -> datetime | None:
+    """Return the time that the running task is for; None if no schedule has started its job."""
+    variables = task_variables()
+    text = variables.get("TIFLOW_SCHEDULED_AT")
+    if not text:
+        return None
+    from zoneinfo import ZoneInfo  # most worker processes never need it
+
+    time = datetime.fromisoformat(text)
+    try:
+        return time.astimezone(ZoneInfo(variables["TIFLOW_SCHEDULED_ZONE"]))
+    except KeyError:  # this machine does not know the zone, but the text has the right offset
+        return time
+
+
+def has_scheduled_default(function: Callable[..., Any]) -> bool:
+    """This runs for each call of a task, so it avoids `inspect.signature`, which is slow."""
+    inner = inspect.unwrap(function)
+    if not inspect.isfunction(inner):
+        return False
+    defaults = [*(inner.__defaults__ or ()), *(inner.__kwdefaults__ or {}).values()]
+    return any(default is SCHEDULED for default in defaults)
+
+
+def with_scheduled(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Return the keyword arguments of a call, with the scheduled time for the parameters that still need it."""
+    signature = inspect.signature(function)
+    given = signature.bind_partial(*args, **kwargs).arguments
+    lacking = [one for one in signature.parameters.values() if one.default is SCHEDULED and one.name not in given]
+    return kwargs | {parameter.name: _value_for(parameter) for parameter in lacking}
+
+
+def _value_for(parameter: inspect.Parameter) -> date:
+    time = scheduled_at()
+    if time is None:
+        raise FailedPrecondition(
+            f"{parameter.name} = tiflow.SCHEDULED: this call is not part of the run of a schedule; pass "
+            f"{parameter.name}, or use `tiflow backfill` or `tiflow job run --schedule`"
+        )
+    words = re.findall(r"\w+", str(parameter.annotation))  # it may name a type that is not imported at run time
+    if "date" in words:
+        return time.date()
+    if "datetime" in words or parameter.annotation is parameter.empty:
+        return time
+    raise TypeError(f"{parameter.name} = tiflow.SCHEDULED: must be annotated as datetime.date or datetime.datetime")
