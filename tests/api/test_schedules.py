@@ -53,6 +53,7 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     monday.unlink()
     assert "no file matches" in cluster.cli("job", "run", "-d", "--schedule", "inbox", check=True).stderr
     empty = client.schedules.get("inbox").runs[0]
+    client.job(empty.id).wait()
     tuesday.touch()
 
     triggered = client.schedules.trigger("inbox")

@@ -152,8 +152,8 @@ def _make_room(draft: Draft, schedule: Schedule) -> None:
     active, most = active_runs(draft.state, schedule), draft.state.bounds.schedule_runs_max
     if active and schedule.overlap == "skip":
         raise FailedPrecondition(
-            f'schedule {schedule.name} has overlap = "skip", and its run {active[-1].id} has not ended; wait for that '
-            "run, or cancel it"
+            f'schedule {schedule.name} has overlap = "skip", and its run {active[-1].id} has not ended; wait for '
+            "that run, or cancel it"
         )
     if len(active) >= most:
         raise ResourceExhausted(f"schedule {schedule.name} can have at most {most} active runs; cancel some")
