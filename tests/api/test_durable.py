@@ -436,9 +436,9 @@ def test_a_retry_after_a_refund_repeats_no_failure_that_the_job_has_not_seen(log
 
     job = run.start(order)
     assert job.wait().state == "failed"
-    job.retry()
+    with pytest.raises(tiflow.errors.FailedPrecondition, match="would run no step"):
+        job.retry()
 
-    assert job.wait().state == "failed"
     assert names(log) == ["charge"]
 
 

@@ -397,11 +397,21 @@ class Job(HasFuture[R_co]):
         """Resume the paused job, and record the `reason` in its history."""
         return self._client._masters.call(api.ResumeJob(self.id, reason, self.uid))
 
-    def retry(self, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
+    def retry(
+        self,
+        *,
+        group: str = "",
+        tasks: Iterable[int] = (),
+        same_version: bool = False,
+        from_step: int | str | None = None,
+    ) -> JobInfo:
         """Run the failed and canceled tasks of the ended job again, or restart a long-running job.
 
         Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The deadline of
-        the job and its counts of failures start over. A workflow continues at its failed step.
+        the job and its counts of failures start over.
+
+        A workflow continues at its failed step, in the current version of its app. This method first waits until an
+        executor has checked that the version fits the steps that are kept. `JobInfo.repair` names the version.
 
         The members of a long-running job continue from their checkpoints. Running members are stopped first, and
         members that wait after a failure start at once.
@@ -409,14 +419,41 @@ class Job(HasFuture[R_co]):
         Args:
             group: Only retry tasks of this group, or only restart this member. Default: all.
             tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
+            same_version: Continue a workflow with the code that it has.
+            from_step: Also repeat the step with this number or name, and all later steps. Children, and calls that
+                had succeeded, get new idempotency keys.
 
         Raises:
-            FailedPrecondition: The job has not ended, has no task to retry, or belongs to a client process.
-            InvalidArgument, NotFound: The job has no such group, task or member.
+            FailedPrecondition: The job has not ended, has no task or step to retry, does not fit the current version,
+                or belongs to a client process. Nothing has changed.
+            InvalidArgument, NotFound: The job has no such group, task, member or step.
         """
         ranges = tuple((index, index + 1) for index in sorted(set(tasks)))
         token = ids.new_uid(self._client._rng)  # generated once, so that a repeated request has no further effect
-        return self._client._masters.call(api.RetryJob(self.id, token, group, ranges, self.uid))
+        return self._after_checks(api.RetryJob(self.id, token, group, ranges, self.uid, same_version, from_step))
+
+    def upgrade(self, *, dry_run: bool = False) -> JobInfo:
+        """Move the waiting workflow and its children to the current version of their app.
+
+        This method first waits until an executor has checked that the version fits the recorded steps.
+        `JobInfo.repair` names the old and the new version.
+
+        Args:
+            dry_run: Only check the version.
+
+        Raises:
+            FailedPrecondition: The job is not a waiting workflow of an app, or does not fit the current version.
+                Nothing has changed.
+        """
+        return self._after_checks(api.UpgradeJob(self.id, ids.new_uid(self._client._rng), dry_run, self.uid))
+
+    def _after_checks(self, request: api.RetryJob | api.UpgradeJob) -> JobInfo:
+        while True:
+            info = self._client._masters.call(replace(request, returns_check=True))
+            if info.repair or not info.durable:
+                return info
+            with suppress(NotFound):  # another caller has used the same check
+                Job(self._client, info.id, info.uid).wait()
 
     def delete(self) -> None:
         """Delete the ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""

@@ -7,6 +7,7 @@ outcome of each step, so the steps that have ended return at once.
     replay     the `Runner` of a workflow: turns calls into steps, and decides how the job ends
     futures    the futures of steps and signals, and waits that give the same answer in each replay
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
+    check      a ledger that takes no new step, with which new code is tried on a recorded run
     callers    the lines of steps, and the check that the function has left no state for the next replay
     perform    one attempt of a step
     data       the store for large values, and the digests by which a replay compares arguments

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
-from msgspec import convert
+from msgspec import convert, msgpack
 
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskStopped
@@ -19,14 +19,16 @@ from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.runner import workflow_runner
 from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.python.workflows import Arguments
+from tiflow.replay.check import CheckLedger
 from tiflow.replay.data import Store
-from tiflow.replay.ledger import ask
+from tiflow.replay.ledger import Ledger, ask
 from tiflow.replay.perform import perform, run
 from tiflow.replay.replay import Replay
+from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, CheckedRun
 from tiflow.spec.notifications import EVENT_VARIABLE
-from tiflow.spec.steps import Step, StepRequest
+from tiflow.spec.steps import Step, StepRequest, Verdict
 
 
 def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
@@ -37,16 +39,25 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
     run_item = _run_step if arguments.step else run_job
     with closing(Store(process, attempt)) as store:
+        if checked := getattr(attempt.spec.work, "checks", None):
+            return _run_check(checked, process, attempt, function, arguments, store)
         return run_item(process, attempt, function, arguments, store)
 
 
-def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store) -> bytes:
+def run_job(
+    process: Process,
+    attempt: Attempt,
+    function: Callable[..., Any],
+    item: Arguments,
+    store: Store,
+    ledger: Ledger | None = None,
+) -> bytes:
     """Replay the function of a workflow, and return its encoded result. Raises CallFailed and Leaving."""
     process.unwinds = False
     promotions = _promotions()
     replay = None
     try:
-        replay = Replay(process, attempt, store)
+        replay = Replay(process, attempt, store, ledger)
         job_id = task_variables().get("TIFLOW_JOB_ID", "")
         running.set_current(CurrentAttempt(job_id, attempt.failures + 1, attempt.job_key, attempt.fence))
         workflow_runner.set(replay)
@@ -74,6 +85,47 @@ def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], it
         running.set_current(None)
         process.unwinds = True
         if replay is not None and replay.ledger.callers.have_left_state():
+            process.retire()
+
+
+def check_job(
+    ledger: CheckLedger, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
+) -> Verdict:
+    """Replay the function of a workflow as far as the recorded steps reach."""
+    error = ""
+    try:
+        run_job(ledger.process, attempt, function, item, store, ledger)
+    except CallFailed as failed:
+        error = failed.raised.description
+    except running.Leaving:
+        pass
+    return Verdict(ledger.process.error, error)
+
+
+def _run_check(
+    checked: CheckedRun,
+    process: Process,
+    attempt: Attempt,
+    function: Callable[..., Any],
+    item: Arguments,
+    store: Store,
+) -> bytes:
+    """The function sees the identity of the checked run, because it may have passed that to its steps."""
+    ledger = CheckLedger(Ledger(process, is_first_attempt=False).steps.values())
+    identity = {
+        "TIFLOW_JOB_ID": names.bare(checked.id),
+        "TIFLOW_JOB_UID": str(checked.uid),
+        "TIFLOW_JOB_KEY": checked.key,
+    }
+    own = {name: os.environ.get(name, "") for name in identity}
+    os.environ.update(identity)
+    process.unwinds = False
+    try:
+        return msgpack.encode(check_job(ledger, attempt._replace(job_key=checked.key), function, item, store))
+    finally:
+        process.unwinds = True
+        os.environ.update(own)
+        if ledger.process.is_retired:
             process.retire()
 
 

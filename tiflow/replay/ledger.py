@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tiflow.base.decoders import decoder
 from tiflow.python.runner import ONLY_OWN_THREAD
@@ -25,6 +26,7 @@ from tiflow.spec.steps import (
     NAME_CHARS_MAX,
     REQUEST_BYTES_MAX,
     Crash,
+    Renewal,
     Step,
     StepReply,
     StepRequest,
@@ -74,6 +76,7 @@ class Ledger:
         self._counts: Counter[tuple[str, str]] = Counter()  #: the same by kind and name
         self._process = process
         self._order = 0
+        self._renewals: tuple[Renewal, ...] = ()
         self.crash: Crash | None = None  #: see `StepReply`
         self.losses = 0  #: see `StepReply`
         self.callers = Callers()
@@ -108,6 +111,9 @@ class Ledger:
         name, line = name[:NAME_CHARS_MAX], "" if kind == END else self.callers.note()
         spec = StepSpec(self.count, kind, name, digest, line, (), wait_ms, self._counts[kind, name])
         self._counts[kind, name] += 1
+        for renewal in self._renewals:
+            if (renewal.kind, renewal.name) == (kind, name) and renewal.start <= spec.ordinal < renewal.stop:
+                spec = replace(spec, generation=spec.generation + 1)
         if self.count == max(1, self._recorded):
             self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)
@@ -123,10 +129,7 @@ class Ledger:
             self.diverge(min(later, key=lambda step: step.spec.number), instead)
 
     def diverge(self, recorded: Step, instead: str) -> None:
-        spec = recorded.spec
-        self._process.leave(
-            f"the replay differs: step {spec.number} was {_shown(spec)}, and now is {instead}; {_RULE}"
-        )
+        self._process.leave(f"the replay differs: {difference(recorded.spec, instead)}; {_RULE}")
 
     def send(self, **fields: Any) -> str:
         """Send a `StepRequest`, and read all changes. If the job or its project is full, wait for room. Return the
@@ -145,6 +148,7 @@ class Ledger:
 
     def _take(self, reply: StepReply) -> None:
         self.crash, self.losses = reply.crash, reply.losses
+        self._renewals = reply.renewals or self._renewals
         for step in reply.steps:
             self.steps[step.spec.number], self._order = step, step.order
             if step.outcome is not None:
@@ -156,6 +160,10 @@ class Ledger:
     def running(self) -> list[int]:
         """Return the numbers of the calls and jobs that have not ended."""
         return [one for one, step in self.steps.items() if step.outcome is None and step.spec.kind in (CALL, JOB)]
+
+
+def difference(recorded: StepSpec, instead: str) -> str:
+    return f"step {recorded.number} was {_shown(recorded)}, and now is {instead}"
 
 
 def _shown(spec: StepSpec) -> str:

@@ -21,7 +21,6 @@ from tiflow.replay.futures import StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
 from tiflow.spec.failures import describe
-from tiflow.spec.keys import derive_key
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import GroupSpec, Millis, Ulimits
 from tiflow.spec.options import STEP, check_options, retry_policy
@@ -57,8 +56,8 @@ class _Unsent(Struct):
 class Replay:
     """The `Runner` of a workflow. Its methods may leave the function instead of returning."""
 
-    def __init__(self, process: Process, attempt: Attempt, store: Store) -> None:
-        self.ledger = Ledger(process, is_first_attempt=attempt.number == 1)
+    def __init__(self, process: Process, attempt: Attempt, store: Store, ledger: Ledger | None = None) -> None:
+        self.ledger = ledger or Ledger(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
         self._waiter = Waiter(self.ledger, store, self.flush)
         self._unsent: dict[object, _Unsent] = {}
@@ -215,7 +214,7 @@ class Replay:
         return StepFuture(self._waiter, spec.number)
 
     def _start(self, spec: StepSpec, function: Function, pickled: bytes) -> None:
-        id = f"{spec.name}-{derive_key(self._attempt.job_key, spec.path)[:16]}"
+        id = spec.child_id(self._attempt.job_key)
         try:
             args, kwargs = workflows.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
             item = replace(workflows.job_arguments(args, kwargs, self._store.keep), is_child=True)

@@ -198,6 +198,7 @@ class ListSteps(Request[StepPage], frozen=True):
     uid: Count = 0
     start: Count = 0  #: lowest number
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
+    with_input: bool = False  #: needs the role submitter
 
 
 class CheckJob(Request[JobInfo], frozen=True):
@@ -265,6 +266,21 @@ class RetryJob(Request[JobInfo], frozen=True):
     group: Text = ""  #: only tasks of this group; "": all groups
     tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of the group; (): all tasks
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+    same_version: bool = False  #: whether a workflow of an app keeps its version
+    from_step: Count | Text | None = None  #: number or name of a step that is repeated, with all later steps
+    returns_check: bool = False  #: see `UpgradeJob`
+
+
+class UpgradeJob(Request[JobInfo], frozen=True):
+    """Move a waiting workflow to the current version of its app, if that version fits the recorded steps."""
+
+    right = Right(SUBMITTER, job="id")
+    id: Text
+    token: Text
+    dry_run: bool = False  #: whether to only check the new version
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+    #: whether the reply may be an unfinished check, which has no `repair`. The caller waits for it, and asks again
+    returns_check: bool = False
 
 
 class ReadMember(Request[MemberReply], frozen=True):

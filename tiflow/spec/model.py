@@ -124,6 +124,15 @@ class Program(Record, frozen=True):
         return bool(self.id) and not self.python
 
 
+class CheckedRun(Record, frozen=True):
+    """The workflow whose recorded steps a check replays. It is in the same project as the check."""
+
+    id: str
+    uid: int
+    key: str
+    from_step: int = 0  #: the steps from this one on are left out; 0: none
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
@@ -152,6 +161,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: APP/FUNCTION if this calls a function of an app in the job's project (`deployed.apps`). `program.id` is then
     #: the version whose code the group has; "": it has none yet
     deployed: str = ""
+    checks: CheckedRun | None = None  #: if set, this workflow takes no step, and its result is a `steps.Verdict`
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):

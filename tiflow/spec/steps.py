@@ -9,6 +9,7 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
@@ -54,12 +55,20 @@ class StepSpec(Record, frozen=True):
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
+    generation: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many `Renewal`s include this step
 
     @property
     def path(self) -> str:
         """What its key depends on. After a restore, the function may wait more or less often before it comes to this
         step, or take another branch, so `number` would be wrong."""
-        return f"{self.kind}/{self.name}/{self.ordinal}"
+        path = f"{self.kind}/{self.name}/{self.ordinal}"
+        if self.generation:
+            path += f"/{self.generation}"
+        return path
+
+    def child_id(self, job_key: str) -> str:
+        """Return the default id of the job that this step starts."""
+        return f"{self.name}-{derive_key(job_key, self.path)[:16]}"
 
     @property
     def is_timeout(self) -> bool:
@@ -109,6 +118,23 @@ class Step(Record, frozen=True):
     def needed(self) -> int:
         """The step for which its task waits now; 0: none."""
         return self.spec.needs[self.met] if self.outcome is None and self.met < len(self.spec.needs) else 0
+
+
+class Renewal(Record, frozen=True):
+    """Steps with the ordinals [start, stop) that a retry repeats on purpose, so they get new keys."""
+
+    kind: str
+    name: str
+    start: int
+    stop: int
+
+
+class Verdict(Record, frozen=True):
+    """The result of a replay that takes no new step. If all fields are empty, the code can continue the run."""
+
+    difference: str = ""  #: the first recorded step that the code does not take, with both lines
+    error: str = ""  #: the exception with which the function ends before any new step
+    failure: str = ""  #: why the replay could not run
 
 
 class Need(Record, frozen=True):
@@ -161,6 +187,15 @@ class StepReply(Record, frozen=True):
     is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
     crash: Crash | None = None  #: for the job master, until the step is recorded
     losses: int = 0  #: for the job master: how often it was lost with its executor since its last step began
+    renewals: tuple[Renewal, ...] = ()  #: for the job master, with its first steps
+
+
+class RunInput(Record, frozen=True):
+    """What a replay needs besides the code and the steps."""
+
+    key: str
+    items: bytes  #: the block with the only item of the job
+    blobs: tuple[Blob, ...]  #: the large values in that item
 
 
 class StepPage(Record, frozen=True):
@@ -173,3 +208,4 @@ class StepPage(Record, frozen=True):
     states: dict[
         int, tuple[str, int]
     ] = {}  #: `StepInfo.state` and the attempt of those that have not ended, by number
+    input: RunInput | None = None  #: only on request

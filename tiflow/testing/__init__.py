@@ -8,6 +8,7 @@ loaded when it is first used, so importing this package costs nothing.
 # eager_masters   answers the requests of ordinary `Job` objects from memory, and decides when a job runs
 # eager_calls     the attempts of one call
 # eager_steps     records the steps of a workflow for the real replay, as the leader does
+# recordings      `record` and `replay`: try new code on the steps of a real run
 # job_types       simulates masters, executors and the network for job masters and workers
 
 from importlib import import_module
@@ -16,10 +17,18 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from tiflow.testing.eager_client import EagerClient, eager
     from tiflow.testing.job_types import Job, run
+    from tiflow.testing.recordings import record, replay
 
-__all__ = ["EagerClient", "Job", "eager", "run"]
+__all__ = ["EagerClient", "Job", "eager", "record", "replay", "run"]
 
-_MODULES = {"EagerClient": "eager_client", "eager": "eager_client", "Job": "job_types", "run": "job_types"}
+_MODULES = {
+    "EagerClient": "eager_client",
+    "eager": "eager_client",
+    "Job": "job_types",
+    "run": "job_types",
+    "record": "recordings",
+    "replay": "recordings",
+}
 
 if not TYPE_CHECKING:  # type checkers must not accept misspelled names
 

@@ -149,6 +149,15 @@ class Explanation(Struct, frozen=True):
         return self.cause == "step"
 
 
+class Repair(Struct, frozen=True):
+    """How `Job.retry` or `Job.upgrade` continues a workflow."""
+
+    version: str = ""  #: version of the app in which the workflow continues; "" if it is not deployed
+    previous: str = ""  #: version that it had before; "" also in the reply to a repeated request
+    from_step: int = 0  #: number of the step from which all steps are repeated; 0 if none was given
+    new_keys: int = 0  #: number of repeated steps that get new idempotency keys
+
+
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
@@ -183,6 +192,7 @@ class JobInfo(Struct, frozen=True):
     progress: Progress | None = None
     start_at_ms: Millis | None = None  #: end of the `delay` of the job; None if it had none
     unique: str = ""  #: the option `unique` of the job
+    repair: Repair | None = None  #: only for workflows, and only from `Job.retry` and `Job.upgrade`
 
     @property
     def durable(self) -> bool:

@@ -52,7 +52,7 @@ def direct(
     given = [
         (one.name, one.type) if one.default is NODEFAULT else (one.name, one.type, one.default)
         for one in fields(kind)
-        if one.name not in (*own, "waiter", "uid") and f"{{{one.name}}}" not in path
+        if one.name not in (*own, "waiter", "uid", "returns_check") and f"{{{one.name}}}" not in path
     ]
     parameters = defstruct(kind.__name__, given, bases=(Parameters,), frozen=True) if given else None
     answer, view = _VIEWS.get(api.reply_type(kind), (api.reply_type(kind), lambda reply: reply))
@@ -77,8 +77,8 @@ ROUTES = (
     RestRoute("POST", "jobs", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
               (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True,
               ignored=engine.TENANT_FIELDS),
-    RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry or delete up to 1,000 jobs", bulk.change_jobs,
-              bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
+    RestRoute("POST", "jobs/bulk", "Cancel, pause, resume, retry, upgrade or delete up to 1,000 jobs",
+              bulk.change_jobs, bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
     RestRoute("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery,
               ignored=engine.TENANT_FIELDS),
     RestRoute("DELETE", "jobs/{id}", "Delete a job that has ended", jobs.delete_job, Empty, jobs.DeleteQuery,
@@ -88,6 +88,7 @@ ROUTES = (
     direct("POST", "jobs/{id}/pause", "Stop placing the tasks of a job", api.PauseJob),
     direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
     direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
+    direct("POST", "jobs/{id}/upgrade", "Move a waiting workflow to the current version", api.UpgradeJob, (409, 429)),
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
     RestRoute("POST", "jobs/{id}/signal", "Send a signal to a workflow", workflows.send_signal, Empty,
               body=workflows.Signal, errors=(409, 429), takes_key=True),

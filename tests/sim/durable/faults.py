@@ -99,7 +99,7 @@ class Faults:
             self._world.apply(c.CancelJob(job.id))
 
     def retry(self, uid: int = 0) -> None:
-        """As in `Service.retry_job`."""
+        """As in `RepairService.retry`."""
         world = self._world
         if not world.roots:
             return
@@ -114,7 +114,7 @@ class Faults:
                 world.model.counts["unarchived"] += 1
             uids += [step.child_uid for step in repeated_steps(world.state, one) if step.child_uid]
         if (job := world.state.job_of(uids[0])) and job.ended_at_ms and not job.done:
-            world.apply(c.RetryTasks(job.id, f"retry-{world.state.revision}"))
+            world.apply(c.RetryTasks(job.id, f"retry-{world.state.revision}", same_version=True))
 
     def archive(self) -> None:
         state = self._world.state

@@ -80,6 +80,8 @@ class Model:
         self.require(self._effects.setdefault(step.key, name) == name, "two effects have one key", step, name)
         self.require(self._keys.setdefault(name, step.key) == step.key, "an effect has two keys", step, name)
         if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
+            version = self._state().job_of(process.uid).spec.groups[0].work.program.id
+            self.require(process.version == version, "a step runs old code", process, step)
             self.require(number not in job.ended, "a recorded step runs again", process, step)
             self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
             self.require(step.fence > self._fences.get(name, 0), "the fence of an effect does not rise", step, name)

@@ -4,10 +4,11 @@ from tests.sim.raft.planted import Edit, Plant
 from tiflow.master.archive import takeover
 from tiflow.master.leader import dispatch
 from tiflow.replay import entry, perform
+from tiflow.replay.check import CheckLedger
 from tiflow.replay.futures import Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.replay import Replay
-from tiflow.sched.apply import jobs, step_retry, steps, tasks
+from tiflow.sched.apply import jobs, repairs, step_retry, steps, tasks
 from tiflow.sched.apply.archiving import unarchive
 from tiflow.sched.plan import deadlocks
 from tiflow.sched.state import snapshot
@@ -18,7 +19,34 @@ _RETRIES = {"retry": 0.06, "cancel": 0.004}
 _RESTORES = {"back_up": 0.02, "restore": 0.01}
 _REBUILDS = {"rebuild": 0.01}
 _LIMITS = {"limits": True}
+_UPGRADES = {"upgrades": True, "pause": 0.02, "retry": 0, "archive": 0}
 PLANTS = {
+    "switch-after-a-stale-check": Plant(
+        (Edit(repairs, "_require_check", "plan_digest(state, plan) != checked", "False"),),
+        changes=_UPGRADES,
+        seeds=(0,),
+    ),
+    "upgrade-while-running": Plant(
+        (Edit(repairs, "plan_upgrade", "move.job.uid in state.of_job", "False"),), changes=_UPGRADES, seeds=(0,)
+    ),
+    "upgrade-forgets-children": Plant(
+        (Edit(repairs, "upgrade_job", "for move in plan:", "for move in plan[:1]:"),), changes=_UPGRADES, seeds=(0,)
+    ),
+    "upgrade-keeps-waiting-calls": Plant(
+        (
+            Edit(
+                repairs,
+                "upgrade_job",
+                "_upgrade(draft, move, command.token)",
+                "draft.jobs[move.job.id] = _moved(draft, move)",
+            ),
+        ),
+        changes=_UPGRADES,
+        seeds=(0,),
+    ),
+    "check-accepts-a-difference": Plant(
+        (Edit(CheckLedger, "diverge", "difference(recorded.spec, instead)", ""),), changes=_UPGRADES, seeds=(0,)
+    ),
     "rate-forgets-grants": Plant(
         (Edit(Grants, "_unstarted", "usage.unstarted.get(bucket[1], 0)", "0"),), changes=_LIMITS, seeds=(0,)
     ),
@@ -47,7 +75,7 @@ PLANTS = {
         seeds=(19,),
     ),
     "retry-resets-attempts": Plant(
-        (Edit(step_retry, "_continue", "removed_attempt=attempt", "removed_attempt=0"),),
+        (Edit(step_retry, "drop_calls", "removed_attempt=attempt", "removed_attempt=0"),),
         changes=_RETRIES,
         seeds=(4, 6),
     ),

@@ -3,6 +3,7 @@
 import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Never
+from unittest.mock import Mock
 
 from greenlet import greenlet
 from msgspec import msgpack
@@ -40,6 +41,10 @@ class Process:
         self.end: TaskEvent | None = None
         self.is_waiting = self.has_strayed = self.was_refused = False
         self._job_key = job_key
+        self.version = spec.work.program.id
+        if spec.work.checks:  # it may read steps while a retry changes them, so only an effect is a violation
+            self.uid = spec.work.checks.uid
+            self.model = Mock(jobs=model.jobs, effect=lambda *_: model.violate("a check has run a step"))
         job = model.jobs[self.uid]
         self.strays, self.history = job.strays, job.history
         self.position = 0  #: in `history`

@@ -78,7 +78,7 @@ def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
-    value, fails = process.model.effect(process, step, name)
+    value, fails = process.model.effect(process, step, name.partition("#")[0])
     process.pause("after the effect")
     if fails:
         raise Failure(value)
@@ -106,6 +106,14 @@ def interpret(program: list[Any], name: str = "", *inputs: Any) -> Any:
     return run.seen
 
 
+def _effect(name: str, number: int) -> str:
+    """Return the name of an effect, as the version of this process passes it; see `upgrades`."""
+    version = Process.current.version
+    if version and int(version[-1]) <= number:
+        return f"{name}/effect {number}#{version[-1]}"
+    return f"{name}/effect {number}"
+
+
 class _Return(Exception):
     pass
 
@@ -113,7 +121,7 @@ class _Return(Exception):
 class _Run:
     def __init__(self, name: str) -> None:
         self.seen = 0
-        self._effects = (f"{name}/effect {number}" for number in itertools.count())
+        self._effects = (_effect(name, number) for number in itertools.count())
         self._children = (f"{name}/child {number}" for number in itertools.count())
         self._process, self._futures = Process.current, list[Any]()
 

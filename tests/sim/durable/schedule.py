@@ -12,6 +12,7 @@ from unittest import mock
 
 from tests.sim.durable import disasters, limits, programs
 from tests.sim.durable.faults import RATES, Faults
+from tests.sim.durable.upgrades import Upgrades
 from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
@@ -48,14 +49,16 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     chance = Random(f"disasters {seed}")  # a generator of their own leaves schedules without them unchanged
     has_disasters = not changes and seed % 2
     has_limits = changes.get("limits", not changes and seed % 5 == 4)
+    has_upgrades = changes.get("upgrades", not changes and seed % 10 == 8)
     risks = {name: changes.get(name, most * has_disasters) for name, most in disasters.RATES.items()}
     with simulation(rng, trace) as world:
         operator = disasters.Disasters(world, chance)
         operator.back_up()  # from before the submissions
         faults, world.model.failure_rate = Faults(world), changes.get("failures", rng.choice((0, 0.1, 0.3)))
+        upgrades = Upgrades(world) if has_upgrades else None
         for number in range(rng.randint(1, 3)):
             program = programs.draw(rng, rng.randint(3, 12))
-            if rng.random() < changes.get("strays", 0.1):
+            if rng.random() < changes.get("strays", 0.1) and not upgrades:
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
             held = limits.add_limits(rng, program, number) if has_limits else ()
             world.trace("program", *program)
@@ -68,6 +71,8 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
                 (name,) = chance.choices(list(risks), list(risks.values()))
                 world.trace("disaster", name)
                 getattr(operator, name)()
+            if upgrades:
+                upgrades.act()
             if not (world.step() or world.idle()) and all(job.done for job in world.state.jobs.values()):
                 break
         faults.stop()

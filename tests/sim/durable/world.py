@@ -31,6 +31,7 @@ from tiflow.replay import specs
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
+from tiflow.sched.apply.calls import due_rebinds
 from tiflow.sched.apply.machine import Machine, Reply
 from tiflow.sched.plan.budget import ScanBudget
 from tiflow.sched.plan.deadlocks import deadlock_victim
@@ -44,7 +45,7 @@ from tiflow.sched.state.room import room_max
 from tiflow.sched.state.snapshot import decode_state
 from tiflow.spec import keys
 from tiflow.spec.limits import LimitUse
-from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
+from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, Call, GroupSpec, JobSpec, Python
 from tiflow.spec.steps import SIGNAL
 
 CONFIG = MasterConfig()
@@ -100,6 +101,7 @@ class World:
         self.sessions: dict[str, Session] = {}
         self.processes: list[Process] = []
         self.archive = Archive(self)
+        self.deployed = ""  #: the name by which submissions call the function; "": they bring their code
         self.cluster = 0  #: changes only when a cluster begins without any data of an earlier one
         self.submissions: dict[str, Submission] = {}  #: the newest one for each id
         self.signals: list[c.SendSignal] = []  #: those that were accepted, which clients may repeat
@@ -233,6 +235,7 @@ class World:
         places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog, scans=self._scans)
         placing = places and c.PlaceTasks(tuple(places), first_id=self._first_id)
         work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), placing, due_wakes(state)]
+        work.append(due_rebinds(state))
         if victim := deadlock_victim(state):
             self.model.counts["deadlocks"] += 1
             work.append(victim)
@@ -280,6 +283,9 @@ class World:
         parent = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, "", 0)
         spec = _with_retry_policy(specs.child(parent, programs.interpret, Arguments([program]), id))
         spec = replace(spec, groups=(replace(spec.groups[0], limits=limits),))
+        if self.deployed:
+            work = replace(spec.groups[0].work, deployed=self.deployed)
+            spec = replace(spec, groups=(replace(spec.groups[0], work=work),), call=Call(1))
         self.submissions[id] = Submission(spec, f"token of {id}")
         self.send_submission(id)
 

@@ -66,6 +66,7 @@ WRITES = {
     "ResumeJob",
     "ResumeSchedule",
     "RetryJob",
+    "UpgradeJob",
     "SendSignal",
     "SetProject",
     "StartCall",

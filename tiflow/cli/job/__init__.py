@@ -24,6 +24,7 @@ COMMANDS = {
         "pause": ("job.control:pause", "Pause jobs."),
         "resume": ("job.control:resume", "Resume paused jobs."),
         "retry": ("job.control:retry", "Retry failed tasks, or restart long-running jobs."),
+        "upgrade": ("job.control:upgrade", "Move waiting workflows to the current version."),
         "update": ("job.run:update", "Change the settings of a long-running job."),
         "delete": ("job.control:delete", "Delete jobs that have ended."),
     },

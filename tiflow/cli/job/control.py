@@ -13,7 +13,7 @@ from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given, timeout_option
-from tiflow.cli.common.output import echo
+from tiflow.cli.common.output import echo, note, plural
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import Task, TaskType
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
@@ -98,13 +98,20 @@ def resume(reason: str, **options: Any) -> int:
 @click.option(
     "--task", "tasks", multiple=True, type=TaskType(), help="Only this task; may be repeated for one group."
 )
+@click.option("--same-version", is_flag=True, help="Continue workflows with the code that they have.")
+@click.option("--from", "from_step", metavar="STEP", help="Repeat workflows from the step with this number or name.")
 @click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
-def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> int:
+def retry(
+    group: str, tasks: tuple[Task, ...], same_version: bool, from_step: str | None, waits: bool, **options: Any
+) -> int:
     """Retry the failed tasks of jobs that have ended, or restart long-running jobs.
 
     Tasks that failed or were canceled run again, and so do the groups that were skipped because of them. Tasks that
-    succeeded keep their results. A workflow continues at the step that failed. The functions of an app run its
-    current version, and other jobs keep their code. --all selects canceled jobs only with --state canceled.
+    succeeded keep their results. The functions of an app run its current version, and other jobs keep their code.
+    --all selects canceled jobs only with --state canceled.
+
+    A workflow continues at the step that failed. An executor first checks that the current version fits the steps
+    that are kept. Succeeded steps that --from repeats get new idempotency keys.
 
     The members of a long-running job are stopped if they are running, and continue from their checkpoints. --task
     restarts only one member.
@@ -114,6 +121,7 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
       tiflow job retry nightly
       tiflow job retry nightly --task convert/3 --task convert/7 --wait
       tiflow job retry --all --function shop/send_invoice --since 2h
+      tiflow job retry order-42 --from charge --same-version
       tiflow job retry mirror --task worker-3
     """
     for task in tasks:
@@ -121,7 +129,10 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
     selection, retried, client = select(RETRY, **options), [], connect()
 
     def change(job: Job[Any]) -> JobInfo:
-        info = job.retry(group=group, tasks=[task.index for task in tasks])
+        info = job.retry(
+            group=group, tasks=[task.index for task in tasks], same_version=same_version, from_step=from_step
+        )
+        _note_repair(info)
         retried.append(client.job(info.id, uid=info.uid))
         return info
 
@@ -131,6 +142,52 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
         code = selection.apply(change, _state)
     wait_code = _wait(retried, selection.is_list, None) if retried or selection.is_list else 0
     return code or wait_code
+
+
+def _note_repair(job: JobInfo) -> None:
+    repair = job.repair
+    if repair is None:
+        return
+    if not repair.version:
+        text = f"job {job.id} is not a workflow of an app, so it continues with the code of its start"
+    elif repair.previous == repair.version:
+        text = f"job {job.id} continues with the same version, {repair.version}"
+    else:
+        text = f"job {job.id} continues with version {repair.version}"
+    if repair.from_step:
+        text += f", from step {repair.from_step}"
+    if repair.new_keys:
+        text += f"; new idempotency keys are used for {plural(repair.new_keys, 'step')} that had already run"
+    note(text)
+
+
+@command()
+@selection_options
+def upgrade(**options: Any) -> int:
+    """Move waiting workflows, with their children, to the current version of their app.
+
+    An executor first checks that the new code fits the recorded steps of each run. A run that does not fit, or that
+    is running a step, keeps its version. --dry-run only makes these checks.
+
+    \b
+    Examples:
+      tiflow job upgrade order-42
+      tiflow job upgrade --all --function shop/order --dry-run
+    """
+    dry_run = options["dry_run"]
+    verb = "would upgrade" if dry_run else "upgraded"
+
+    def is_run_of_app(job: JobInfo) -> bool:
+        return job.durable and bool(job.version) and not connect().job(job.id, uid=job.uid).info().parent
+
+    def outcome(job: JobInfo) -> str:
+        assert job.repair is not None
+        if job.repair.previous == job.repair.version:
+            return f"job {job.id} already has the current version, {job.repair.version}"
+        return f"{verb} job {job.id} to version {job.repair.version}"
+
+    action = Action("upgrade", ("waiting", "running", "pausing", "paused"), applies=is_run_of_app, has_dry_run=True)
+    return select(action, **options).apply(lambda job: job.upgrade(dry_run=dry_run), outcome, verb)
 
 
 @command()

@@ -38,6 +38,8 @@ class Action(NamedTuple):
     verb: str
     states: tuple[str, ...]  #: of the jobs that it changes
     default_states: tuple[str, ...] = ()  #: for --all without --state; (): `states`
+    applies: Callable[[JobInfo], bool] = lambda job: True  #: whether --all selects a job that matches the filters
+    has_dry_run: bool = False  #: whether the command does its dry run itself
 
 
 class Selection(NamedTuple):
@@ -46,17 +48,17 @@ class Selection(NamedTuple):
     uids: dict[str, int]  #: by id; 0: whichever job has the id
     is_list: bool  #: whether data is printed as a list
 
-    def apply(self, change: Callable[[Job[Any]], Any], text: Callable[[Any], str]) -> int:
+    def apply(self, change: Callable[[Job[Any]], Any], text: Callable[[Any], str], summary: str = "changed") -> int:
         """Call `change` with each job, and print what it returns. Return the exit code."""
 
         def change_one(id: str) -> Any:
             return change(connect().job(id, uid=self.uids[id]))
 
         if len(self.uids) > SHOWN_MAX and all(self.uids.values()):
-            return self._apply_concurrently(change)
+            return self._apply_concurrently(change, summary)
         return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
 
-    def _apply_concurrently(self, change: Callable[[Job[Any]], Any]) -> int:
+    def _apply_concurrently(self, change: Callable[[Job[Any]], Any], summary: str) -> int:
         """Change many jobs, the oldest first, and print their number instead of a line for each."""
         from concurrent.futures import ThreadPoolExecutor
 
@@ -83,7 +85,7 @@ class Selection(NamedTuple):
         finally:
             threads.shutdown(cancel_futures=True)
         if not print_data(values):
-            echo(f"changed {len(values):,} of {plural(total, 'job')}")
+            echo(f"{summary} {len(values):,} of {plural(total, 'job')}")
         if outage is not None:
             raise type(outage)(f"{outage}; repeat the command for the other jobs")
         return code
@@ -117,7 +119,7 @@ def select(
         selection = Selection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
         if not selection.uids:
             note(f"no ids on stdin; nothing to {action.verb}")
-        if dry_run:
+        if dry_run and not action.has_dry_run:
             raise click.exceptions.Exit(selection.apply(partial(_check, action), partial(_prediction, action)))
         return selection
     if yes and not (named or dry_run):
@@ -127,12 +129,12 @@ def select(
     jobs = _find(action, filters)
     if not jobs:
         note(f"no jobs to {action.verb}{scope(filters)}")
-    if dry_run:
+    if dry_run and not action.has_dry_run:
         if not print_data(jobs) and jobs:
             print_jobs(jobs, with_project=True)
             echo(f"would {action.verb} {_extent(jobs)}")
         raise click.exceptions.Exit
-    if jobs and not yes:
+    if jobs and not (yes or dry_run):
         _confirm(action, jobs)
         # the question may have taken minutes, in which a failed job can be retried and succeed
         matching = {job.uid for job in _find(action, filters)}
@@ -169,7 +171,7 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
     newest: dict[str, JobInfo] = {}
     for job in jobs:  # an archive may have older jobs with the same id
         newest.setdefault(job.id, job)
-    return tuple(newest.values())
+    return tuple(filter(action.applies, newest.values()))
 
 
 def _check_projects(names: Sequence[str]) -> None:

@@ -22,6 +22,7 @@ from tiflow.master.api.overview import OverviewService
 from tiflow.master.api.pools import PoolService
 from tiflow.master.api.projects import ProjectService
 from tiflow.master.api.read_relay import ReadRelay
+from tiflow.master.api.repairs import RepairService
 from tiflow.master.api.schedules import ScheduleService
 from tiflow.master.api.status import StatusService
 from tiflow.master.api.storage import StorageService
@@ -56,7 +57,8 @@ class Services:
         self.jobs = JobService(context)
         self.calls = CallService(context, self.jobs)
         self.pools = PoolService(context)
-        self.members = MemberService(context, self.jobs)
+        self.repairs = RepairService(context, self.jobs)
+        self.members = MemberService(context, self.jobs, self.repairs)
         self.apps = AppService(context)
         self.schedules = ScheduleService(context, self.jobs)
         self.projects = ProjectService(context, self.jobs)
@@ -93,6 +95,7 @@ class Services:
             api.PauseJob: self.jobs.pause_job,
             api.ResumeJob: self.jobs.resume_job,
             api.RetryJob: self.members.retry_job,
+            api.UpgradeJob: self.repairs.upgrade_job,
             api.DeleteJob: self.jobs.delete_job,
             api.RerunLost: self.jobs.rerun_lost,
             api.GetGrid: self.jobs.get_grid,

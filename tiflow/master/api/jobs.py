@@ -14,7 +14,7 @@ from msgspec.structs import astuple, replace
 from tiflow.base.ids import is_new_id
 from tiflow.daemon.pacing import in_slices
 from tiflow.daemon.tasks import Scope
-from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied, TiflowError, Unavailable
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import has_expired
@@ -31,7 +31,6 @@ from tiflow.rpc import api
 from tiflow.sched.apply.calls import bound, without_parent
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, id_is_taken, may_rerun, runs_again
-from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
 from tiflow.sched.state.commands import (
@@ -44,13 +43,13 @@ from tiflow.sched.state.commands import (
     SendSignal,
     SubmitJob,
     UpdateJob,
+    UpgradeJob,
 )
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import ArchivedJob, AttemptLog, FollowUp, Job, Submission, new_groups
-from tiflow.security.principal import Caller
+from tiflow.security.principal import SUBMITTER, Caller
 from tiflow.spec import names
 from tiflow.spec.rules import is_generated_id
-from tiflow.spec.steps import StepPage
+from tiflow.spec.steps import RunInput, StepPage
 from tiflow.views.records import (
     EventPage,
     Explanation,
@@ -290,41 +289,20 @@ class JobService:
         uid = await self._uid(request.id, request.uid)
         return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
 
-    async def retry(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
-        """Run tasks of a job again. `state` contains the job."""
+    async def retry(self, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Run tasks of a job again that is not a workflow."""
         if job.retry_token != request.token:
             current = replace(job, spec=bound(self._context.state, job.spec))
-            self._context.leader.blobs.check_stored(current, state.steps.of(job.uid).blobs.values())
-            if job.spec.durable and job.ended_at_ms and not job.parent:
-                await self._unarchive_with_children(job)
+            self._context.leader.blobs.check_stored(current)
         command = RetryTasks(job.id, request.token, job.uid, group=request.group, tasks=request.tasks, by=caller.name)
         await self.change(command, job.id)
         return job_info(*await self._context.find(self._context.state, job.id, job.uid))
-
-    async def _unarchive_with_children(self, job: Job) -> None:
-        """A retry of a workflow continues its children in the same command."""
-        archive = self._context.archive
-        if archive is None:
-            return
-        await archive.unarchive(job.id, job.uid)
-        uids = [job.uid]
-        for uid in uids:  # it grows
-            children = [step for step in repeated_steps(self._context.state, uid) if step.child_uid]
-            for step in children:
-                with suppress(FailedPrecondition):  # the child has expired, so it begins again
-                    await archive.unarchive(step.child_id, step.child_uid)
-                child = self._context.state.job_of(step.child_uid)
-                if child is not None and child.closed:
-                    self._context.leader.blobs.check_stored(
-                        child, self._context.state.steps.of(child.uid).blobs.values()
-                    )
-                uids.append(step.child_uid)
 
     async def _uid(self, job_id: str, uid: int) -> int:
         """Return the uid to which a command is limited; 0: none. Raises NotFound for `uid`."""
         return uid and (await self._context.find(await self._context.read(), job_id, uid))[1].uid
 
-    async def change(self, command: RetryTasks | RerunLost | UpdateJob, job_id: str) -> None:
+    async def change(self, command: RetryTasks | RerunLost | UpdateJob | UpgradeJob, job_id: str) -> None:
         """Apply a command that can change an ended job, which may be archived."""
         leader, archive = self._context.leader, self._context.archive
         try:
@@ -420,6 +398,12 @@ class JobService:
         if job.expired:
             raise has_expired(job.id, "its steps and its result cannot be read")
         page = step_page(state.steps.of(job.uid), request.start, request.limit)
+        if request.with_input:
+            if not caller.principal.has_role(SUBMITTER):
+                raise PermissionDenied(f"reading the arguments of job {job.id} needs the role submitter")
+            group = job.spec.groups[0]
+            blobs = tuple(one.blob for one in group.attachments if one.stop)
+            page = replace(page, input=RunInput(job.key, b"".join(group.items), blobs))
         return replace(
             page, steps=shown_steps(page.steps, caller.principal), states=open_steps(state, job, page.steps)
         )

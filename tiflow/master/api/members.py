@@ -11,6 +11,7 @@ from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
 from tiflow.master.api.jobs import JobService
+from tiflow.master.api.repairs import RepairService
 from tiflow.master.archive.archive import Archive
 from tiflow.master.archive.checkpoints import INLINE_BYTES_MAX, ResolvedOwner
 from tiflow.master.context import Context
@@ -39,9 +40,10 @@ CHANGED_KEYS_MAX = 50  #: keys that the history of a job names for one update
 class MemberService:
     """The methods for long-running jobs. `jobs` is the service for all jobs."""
 
-    def __init__(self, context: Context, jobs: JobService) -> None:
+    def __init__(self, context: Context, jobs: JobService, repairs: RepairService) -> None:
         self._context = context
         self._jobs = jobs
+        self._repairs = repairs
         self._proposer = context.proposer
         self._channels = context.channels
         self._continuing = asyncio.Lock()  #: so that two requests cannot continue the same work
@@ -51,8 +53,12 @@ class MemberService:
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         """Retry the tasks of any job. For a long-running job, that restarts its members."""
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if job.spec.durable:
+            return await self._repairs.retry(state, job, request, caller)
+        if request.same_version or request.from_step is not None:
+            raise InvalidArgument(f"job {job.id} is not a workflow; retry it without --same-version and --from")
         if not job.spec.framework:
-            return await self._jobs.retry(state, job, request, caller)
+            return await self._jobs.retry(job, request, caller)
         async with self._continuing if job.ended_at_ms else nullcontext():
             return await self._restart(replace(request, uid=job.uid), caller)
 
@@ -70,7 +76,7 @@ class MemberService:
         if member and not job.closed and state.groups[job.uid, member].ended:
             raise FailedPrecondition(f"{member} of job {job.id} has ended and cannot be restarted")
         running = [row for row in state.placements_of(job.uid) if member in ("", row.group) and not job.closed]
-        info = await self._jobs.retry(state, job, request, caller)
+        info = await self._jobs.retry(job, request, caller)
         leader.dispatcher.restart(running, RESTARTED)
         return info
 

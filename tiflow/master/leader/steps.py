@@ -31,6 +31,7 @@ from tiflow.master.replica.retry_defaults import with_retry_policy
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.calls import named_child
+from tiflow.sched.apply.repairs import compared_steps
 from tiflow.sched.apply.steps import has_ended
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
 from tiflow.sched.state.commit import State
@@ -40,7 +41,7 @@ from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec import names
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.keys import derive_key
-from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, JobSpec
+from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, CheckedRun, JobSpec
 from tiflow.spec.steps import END, LINGER_MS_MIN, NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest, StepSpec
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
@@ -127,6 +128,8 @@ class StepRequests:
             return StepReply(must_exit=self._is_over(placement, call.index))
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not a workflow")
+        if checked := getattr(self._machine.state.jobs[placement.job_id].spec.groups[0].work, "checks", None):
+            return await self._checked_steps(placement, checked, request.after)
         if placement.group == MASTER_GROUP and request.after > self._machine.state.steps.of(uid).order:
             return _EXIT  # the process has outlasted a restore that has lost some of its steps
         if request.child is not None:
@@ -154,11 +157,24 @@ class StepRequests:
         if not has_returned and memory_exhausted(state, job.spec.project):
             return _EXIT  # it is placed again when there is room
         reply, crash = _page(state.steps.of(uid).after(request.after)), state.groups[uid, MASTER_GROUP].crash
+        if not request.after:
+            reply = replace(reply, renewals=job.renewals)
         if losses := len(state.placements[placement.id].lost_on):
             reply = replace(reply, losses=losses)
         if crash is None or crash.step in state.steps.of(uid).steps:
             return reply
         return replace(reply, crash=crash)
+
+    async def _checked_steps(self, placement: Placement, checked: CheckedRun, after: int) -> StepReply:
+        """Whatever a check asks for, it only reads."""
+        state = self._machine.state
+        project = state.jobs[placement.job_id].spec.project
+        if checked.uid not in state.job_ids:
+            state = await self._archive.job(checked.id, checked.uid) or state
+        job = state.job_of(checked.uid)
+        if job is None or job.spec.project != project:
+            raise FailedPrecondition("the job that it checks was deleted")
+        return _page([step for step in compared_steps(state, job, checked.from_step) if step.order > after])
 
     async def _record(self, placement: Placement, index: int, request: StepRequest) -> bool:
         """Commit the steps of a request, and return whether the process goes on. The same log entry places the new

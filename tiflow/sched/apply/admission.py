@@ -56,6 +56,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    UpgradeJob,
     WriteCheckpoints,
 )
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
@@ -423,6 +424,7 @@ _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     RegisterExecutor: _register_executor,
     RestoreJob: _restore_job,
     RetryTasks: _check_fields,
+    UpgradeJob: _check_fields,
     SetLimit: _set_limit,
     SetProject: _check_fields,
     StartWorkers: _start_workers,

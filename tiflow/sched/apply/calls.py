@@ -81,18 +81,12 @@ def without_parent(job: Job) -> JobSpec:
     return replace(job.spec, groups=(group,))
 
 
-def for_retry(draft: Draft, job: Job) -> Job:
-    """Return a workflow with the version in which a retry continues it. The parent of a child is already drafted."""
-    state = draft.state
-    if job.parent is None:
-        return with_spec(job, bound(state, job.spec))
-    old, new = state.job_of(job.parent[0]), draft.job(job.parent[0])
-    if old is None or new is None or old.spec.groups[0] == new.spec.groups[0]:
-        return job
+def following_parent(state: Tables, child: JobSpec, old: JobSpec, new: JobSpec) -> JobSpec:
+    """Return the spec of a child whose parent moves to the current version, from the spec `old` to `new`."""
     version = None
-    if deployed_work(job.spec) is not None:
-        version = current_version(state, app_key(job.spec))
-    return with_spec(job, calls.follow_parent(job.spec, old.spec.groups[0], new.spec.groups[0], version))
+    if deployed_work(child) is not None:
+        version = current_version(state, app_key(child))
+    return calls.follow_parent(child, old.groups[0], new.groups[0], version)
 
 
 def _shared_bytes(group: GroupSpec) -> int:

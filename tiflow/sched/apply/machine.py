@@ -54,6 +54,7 @@ from tiflow.sched.apply.limits import set_limit, sweep_limits
 from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.apply.pools import add_group, append_calls, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
+from tiflow.sched.apply.repairs import upgrade_job
 from tiflow.sched.apply.rerun_job import retry_tasks
 from tiflow.sched.apply.schedules import (
     delete_schedule,
@@ -130,6 +131,7 @@ from tiflow.sched.state.commands import (
     UnarchiveJob,
     UndrainExecutor,
     UpdateJob,
+    UpgradeJob,
     UseToken,
     WakeJobs,
     WriteCheckpoints,
@@ -334,6 +336,7 @@ HANDLERS: dict[type, Handler] = {
     StopWorkers: stop_workers,
     AskOnce: ask_once,
     RetryTasks: retry_tasks,
+    UpgradeJob: upgrade_job,
     UpdateJob: update_job,
     RebindJobs: rebind_jobs,
     RewindSchedule: rewind_schedule,

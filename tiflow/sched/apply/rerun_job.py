@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from tiflow.sched.apply.jobs import check_may_run_again, find_job, with_deadlines
 from tiflow.sched.apply.projects import check_rows_fit
-from tiflow.sched.apply.step_retry import retry_durable
+from tiflow.sched.apply.repairs import retry_durable
 from tiflow.sched.apply.tasks import failed_bits
 from tiflow.sched.state import bitsets
 from tiflow.sched.state.bitsets import runs

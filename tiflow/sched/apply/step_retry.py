@@ -3,52 +3,43 @@
 Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
 its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again. So
 is the step of a child that was deleted or has expired: it starts from its beginning, with the same keys.
+A retry from a step also deletes that step and all later ones.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.apply.calls import for_retry
-from tiflow.sched.apply.jobs import check_may_run_again, with_deadlines
+from tiflow.sched.apply.jobs import with_deadlines
 from tiflow.sched.apply.pools import drop_groups
-from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import Ended, Job, Retry
+from tiflow.sched.state.model import Ended, Group, Job, Retry
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import Step
-
-
-def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
-    """Continue a job. Return it."""
-    state = draft.state
-    if command.group or command.tasks:
-        raise FailedPrecondition(f"job {job.id} can only continue as a whole; name no group and no tasks")
-    if job.parent:
-        parent = state.job_of(job.parent[0])
-        raise FailedPrecondition(
-            f"job {job.id} is a step of {f'job {parent.id}' if parent else 'another'}; retry that"
-        )
-    if job.done:
-        raise FailedPrecondition(f"job {job.id} has finished; submit it again")
-    check_may_run_again(state, job)
-    continue_with_children(draft, job, command.token)
-    return draft.jobs[job.id]
+from tiflow.spec.steps import CALL, Renewal, Step
 
 
 def continue_with_children(draft: Draft, job: Job, token: str) -> None:
     jobs = [job]
     for one in jobs:  # it grows
-        if not one.ended_at_ms:
-            raise FailedPrecondition(f"job {one.id} has not ended; retry job {job.id} when it has")
-        jobs += _continue(draft, one, token)
+        jobs += continued_children(draft.state, one)
+        continue_job(draft, one, token)
 
 
-def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
+def continued_children(state: Tables, job: Job, from_step: int = 0) -> Iterator[Job]:
+    """Yield the children that a retry continues. Raises FailedPrecondition if the job has not ended."""
+    if not job.ended_at_ms:
+        raise FailedPrecondition(f"job {job.id} has not ended; retry when it has")
+    for step in repeated_steps(state, job.uid):
+        child = state.job_of(step.child_uid)
+        if child is not None and child.closed and not 0 < from_step <= step.spec.number:
+            yield child
+
+
+def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step]:
     """Yield the steps of a job that a retry repeats."""
     steps = state.steps.of(uid)
     last = steps.end
@@ -64,28 +55,52 @@ def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
         if (
             was_interrupted
             or begins_again
+            or 0 < from_step <= number
             or (step.outcome and step.outcome.error and (number not in kept or step is last))
         ):
             yield step
 
 
-def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
-    """Return the children that must continue, too."""
-    state, uid, children = draft.state, job.uid, []
+def renewed_keys(state: Tables, uid: int, from_step: int) -> list[Renewal]:
+    """Return the steps that get new keys in a retry from this step: calls that have succeeded, and children."""
+    renewed = []
+    for number, step in state.steps.of(uid).steps.items():
+        has_succeeded = step.spec.kind == CALL and step.outcome and not step.outcome.error
+        if 0 < from_step <= number and (has_succeeded or step.child_uid):
+            renewed.append((step.spec.kind, step.spec.name, step.spec.ordinal))
+    ranges: list[Renewal] = []
+    for kind, name, ordinal in sorted(renewed):
+        if ranges and (ranges[-1].kind, ranges[-1].name, ranges[-1].stop) == (kind, name, ordinal):
+            ranges[-1] = replace(ranges[-1], stop=ordinal + 1)
+        else:
+            ranges.append(Renewal(kind, name, ordinal, ordinal + 1))
+    return ranges
+
+
+def drop_calls(draft: Draft, job: Job, groups: Iterable[Group], steps: Iterable[Step]) -> Job:
+    """Drop closed groups, so that their steps can begin again with higher attempts. Return the job, undrafted."""
+    attempts = [group.attempts for group in draft.state.groups_of(job)]
+    attempt = max(job.removed_attempt, *attempts, *(step.attempt for step in steps))
+    job = drop_groups(draft, job, tuple(group.name for group in groups))
+    job = replace(job, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
+    return replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt)
+
+
+def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None:
+    """Continue one job. The caller does the same for its `continued_children`."""
+    state, uid = draft.state, job.uid
     gone: list[str] = []
     groups = state.groups_of(job)
-    attempt = max(job.removed_attempt, *(group.attempts for group in groups))
-    for step in repeated_steps(state, uid):
-        attempt = max(attempt, step.attempt)
-        if not step.child_uid:
+    repeated = list(repeated_steps(state, uid, from_step))
+    job = drop_calls(draft, job, groups[1:], repeated)
+    for step in repeated:
+        if not step.child_uid or 0 < from_step <= step.spec.number:
             draft.job_steps[uid, step.spec.number] = None
-        elif (child := state.job_of(step.child_uid)) is None:
+        elif state.job_of(step.child_uid) is None:
             draft.job_steps[uid, step.spec.number] = None
             gone.append(step.child_id)
         else:
             draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))
-            if child.closed:
-                children.append(child)
     for number, _ in state.results.of_group(uid, MASTER_GROUP):
         draft.results[uid, number] = None
     draft.ended[uid, MASTER_GROUP, 0] = Ended()
@@ -93,14 +108,11 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     master = replace(master, crash=None)
     draft.groups[uid, MASTER_GROUP] = master
     if master.cursor:
-        draft.retries[uid, MASTER_GROUP, 0] = Retry(0, attempt + 1, state.now_ms, stop=1)
-    job = drop_groups(draft, job, tuple(group.name for group in groups[1:]))
+        draft.retries[uid, MASTER_GROUP, 0] = Retry(0, job.removed_attempt + 1, state.now_ms, stop=1)
     job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0, follow_up=None)
-    job = replace(job, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
-    job = replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt, retry_token=token)
-    draft.jobs[job.id] = with_deadlines(for_retry(draft, job), state.now_ms)
-    draft.add_event(uid, JobEvent("retried"))
+    job = replace(job, retry_token=token, renewals=(*job.renewals, *renewed_keys(state, uid, from_step)))
+    draft.jobs[job.id] = with_deadlines(job, state.now_ms)
+    draft.add_event(uid, JobEvent("retried", f"from step {from_step}" if from_step else ""))
     if gone:
         warning = f"children that were deleted or have expired begin again, with the same keys: {', '.join(gone)}"
         draft.add_event(uid, JobEvent("warning", warning[: state.bounds.error_chars_max]))
-    return children

@@ -233,6 +233,20 @@ class RetryTasks(Record, frozen=True, tag=30):
     group: str = ""
     tasks: Annotated[tuple[tuple[int, int], ...], Length(0, RANGES_MAX)] = ()
     by: str = ""
+    same_version: bool = False  #: whether a workflow of an app keeps its version
+    from_step: int = 0  #: a workflow also repeats this step and all later ones; 0: none
+    checked: str = ""  #: see `repairs.plan_digest`
+
+
+class UpgradeJob(Record, frozen=True, tag=123):
+    """Move a waiting workflow and its children to the current version of their app. Idempotent: ignored if the
+    workflow has that version."""
+
+    job_id: str
+    token: Token
+    uid: int = 0
+    checked: str = ""  #: see `repairs.plan_digest`
+    by: str = ""
 
 
 class ExpireJob(Record, frozen=True, tag=11):
@@ -775,6 +789,7 @@ AnyCommand: TypeAlias = (
     | AskOnce
     | BlockTasks
     | RetryTasks
+    | UpgradeJob
     | UpdateJob
     | RebindJobs
     | RewindSchedule

@@ -51,7 +51,7 @@ class JobEvent(Record, frozen=True):
     def message(self) -> str:
         """The data of the event as a sentence, which is shown next to its kind."""
         match self.kind:
-            case "submitted" | "restored" | "retried" if self.tasks:
+            case "submitted" | "restored" | "retried" if self.tasks and not self.detail:
                 return _tasks(self.tasks)
             case "building":
                 return f"executor {self.detail} builds the environment"

@@ -24,7 +24,7 @@ from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
-from tiflow.spec.steps import Crash, Need
+from tiflow.spec.steps import Crash, Need, Renewal
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -142,7 +142,7 @@ class Job(Record, frozen=True):
     done: bool = False  #: whether the job master of a framework job has succeeded; workers that still run are stopped
     asked_attempt: int = 0  #: the attempt of the job master that `settled` refers to
     settled: int = 0  #: requests of the job master with a lower number were answered; repeats of them are ignored
-    retry_token: str = ""  #: token of the newest RetryTasks
+    retry_token: str = ""  #: token of the newest RetryTasks or UpgradeJob
     failed_before: int = 0  #: failed tasks that this RetryTasks did not retry; not counted for `max_failures`
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
     #: uid of the job with whose checkpoints this one starts; 0: none
@@ -160,7 +160,8 @@ class Job(Record, frozen=True):
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
     start_at_ms: Millis = 0  #: wall clock; the end of its delay. 0: it had none
-    version: str = ""  #: of a call by name: the version of the app in the newest placement
+    version: str = ""  #: of a call by name: the version of the app in the newest placement or repair
+    renewals: tuple[Renewal, ...] = ()  #: of a workflow: the steps to which its retries have given new keys
 
     @property
     def follows_app(self) -> bool:

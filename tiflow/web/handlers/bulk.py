@@ -21,7 +21,7 @@ _ORDERS: dict[str, Any] = {"cancel": api.CancelJob, "pause": api.PauseJob, "resu
 class Bulk(Parameters, frozen=True):
     """An action for the jobs with these `ids`, or for those that match the `filter` if they are `expect` jobs."""
 
-    action: Literal["cancel", "pause", "resume", "retry", "delete"]
+    action: Literal["cancel", "pause", "resume", "retry", "upgrade", "delete"]
     ids: Annotated[tuple[str, ...], Meta(max_length=JOBS_MAX)] = ()
     filter: JobFilter | None = None
     expect: api.Count | None = None
@@ -40,8 +40,8 @@ async def change_jobs(call: Call) -> BulkResult:
     until_s = asyncio.get_running_loop().time() + BULK_S_MAX
     if bool(bulk.ids) == (bulk.filter is not None):
         raise InvalidArgument("body: must have either ids or filter")
-    if bulk.action == "retry" and bulk.reason:
-        raise InvalidArgument("reason: is not recorded for a retry; remove it")
+    if bulk.action in ("retry", "upgrade") and bulk.reason:
+        raise InvalidArgument("reason: is not recorded for a retry or an upgrade; remove it")
     if bulk.filter == JobFilter():
         raise InvalidArgument("filter: is empty, and would match all jobs; name their states if you mean that")
     if bulk.filter is not None and bulk.expect is None and not call.query.dry_run:
@@ -65,6 +65,8 @@ async def change_jobs(call: Call) -> BulkResult:
                 request = api.DeleteJob(id, uid)
             elif bulk.action == "retry":
                 request = api.RetryJob(id, call.token(), uid=uid)
+            elif bulk.action == "upgrade":
+                request = api.UpgradeJob(id, call.token(), uid=uid)
             else:
                 request = _ORDERS[bulk.action](id, bulk.reason, uid)
             errors[id, uid] = JobError(OutcomeUnknown.code, f"no answer in time; {_remedy(bulk, uid)}")

@@ -1,0 +1,180 @@
+"""A deployed workflow fails on a bug or waits, and continues with a new version of its app."""
+
+import dataclasses
+import os
+import re
+import runpy
+from datetime import date
+from pathlib import Path
+
+import pytest
+
+import tiflow
+import tiflow.testing
+from tests.support.apps import write_app
+from tests.support.cluster import Cluster, eventually
+from tiflow.errors import FailedPrecondition
+
+pytestmark = pytest.mark.tier(2)
+
+CODE = """
+import datetime
+
+def log(name):
+    with open(LOG, "a") as file:
+        print(name, tiflow.current().key, file=file)
+
+@tiflow.task
+def extract(*inputs):
+    log("extract")
+    return "12,50" + " " * 100_000
+
+@tiflow.task(timeout=600)
+def transform(text):
+    log("transform")
+    return float(text)
+
+@tiflow.task
+def load(value):
+    log("load")
+    return value
+
+@tiflow.workflow
+def nightly(day: datetime.date):
+    text = extract(day, tiflow.current().job_id, tiflow.current().key)
+    return load(transform(text))
+
+@tiflow.workflow
+def alarming():
+    try:
+        return transform(extract())
+    except ValueError:
+        load("alarm")
+        raise
+
+@tiflow.workflow
+def approval():
+    extract("child")
+    return transform.submit(tiflow.signal("price"))
+
+@tiflow.workflow
+def order():
+    return approval.options(id=tiflow.current().job_id + "-child").submit()
+"""
+FIXED = CODE.replace("float(text)", 'float(text.replace(",", "."))')
+BOTH_LINES = r"step 1 was call extract at tasks.py:\d+, and now is call load at tasks.py:\d+"
+
+
+@dataclasses.dataclass
+class App:
+    client: tiflow.Client
+    root: Path
+    name: str
+
+    def deploy(self, code: str) -> str:
+        directory = write_app(self.root / "app", f"LOG = {str(self.root / 'log')!r}{code}", app=self.name)
+        return self.client.apps.deploy(directory).version
+
+    def start(self, function: str, *args: object) -> tiflow.Job:
+        return self.client.function(f"{self.name}/{function}").start(*args)
+
+    def local(self, function: str):
+        return runpy.run_path(str(self.root / "app/tasks.py"), run_name="tasks")[function]
+
+    def effects(self) -> tuple[list[str], list[str]]:
+        """Return the names and the keys."""
+        words = (self.root / "log").read_text().split()
+        return words[::2], words[1::2]
+
+
+@pytest.fixture
+def app(cluster: Cluster, tmp_path: Path):
+    with tiflow.connect(cluster.master_addrs) as client:
+        app = App(client, tmp_path, f"etl{os.urandom(4).hex()}")
+        app.deploy(CODE)
+        yield app
+
+
+def test_a_retry_uses_the_fix_unless_the_code_does_not_fit(app: App, cluster: Cluster):
+    job = app.start("nightly", date(2026, 3, 1))
+    failed = job.wait()
+    steps, recording = job.info(details=True).steps, tiflow.testing.record(job)
+
+    app.deploy(FIXED.replace("text = extract(", "text = load("))
+    with pytest.raises(FailedPrecondition, match=BOTH_LINES):
+        job.retry()
+    with pytest.raises(AssertionError, match=BOTH_LINES):
+        tiflow.testing.replay(app.local("nightly"), recording)
+    info = job.info(details=True)
+    assert (info.ended_at_ms, info.version, info.steps) == (failed.ended_at_ms, failed.version, steps)
+    assert job.retry(same_version=True).repair.version == failed.version
+    assert job.wait().state == "failed"
+
+    version = app.deploy(FIXED)
+    tiflow.testing.replay(app.local("nightly"), job)
+    assert f"continues with version {version}" in cluster.cli("job", "retry", job.id, "--wait", check=True).stderr
+    assert job.result() == 12.5
+    names, keys = app.effects()
+    assert (names, len(set(keys))) == (["extract", "transform", "transform", "transform", "load"], 3)
+    assert not app.client.jobs(labels={"check": str(job.uid)})
+
+
+def test_a_retry_that_would_run_nothing_names_the_step_from_which_to_repeat(app: App, cluster: Cluster):
+    job = app.start("alarming")
+    job.wait()
+    for code in (CODE, FIXED):
+        app.deploy(code)
+        with pytest.raises(FailedPrecondition, match=r"would run no step.*--from 2"):
+            job.retry()
+
+    done = cluster.cli("job", "retry", job.id, "--from", "extract", check=True)
+    assert re.search("from step 1; .*new idempotency keys", done.stderr)
+    assert job.result() == 12.5
+    names, keys = app.effects()
+    assert names == ["extract", "transform", "load", "extract", "transform"]
+    assert (keys[0] != keys[3], keys[1] == keys[4]) == (True, True)
+
+
+def test_a_recording_has_the_arguments_in_each_encoding(app: App):
+    nightly = app.client.function(f"{app.name}/nightly")
+    for job in (nightly.start(1), nightly.start_json(["2026-03-01"]), nightly.start([date.min, b"x" * 300_000])):
+        job.wait()
+        tiflow.testing.replay(app.local("nightly"), job)
+
+
+def test_a_repeated_child_starts_again_with_new_keys_when_its_id_is_free(app: App):
+    job = app.start("order")
+    eventually(lambda: job.info(details=True).steps.total)
+    child = app.client.job(f"{job.id}-child")
+    child.signal("price", "wrong")
+    job.wait()
+    with pytest.raises(FailedPrecondition, match="delete the old one first"):
+        job.retry(from_step=1)
+    child.delete()
+    job.retry(from_step=1)
+    eventually(lambda: job.info(details=True).steps.total)
+    app.client.job(child.id).signal("price", "2")
+
+    assert job.result() == 2
+    assert len(set(app.effects()[1])) == 4
+
+
+def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Cluster):
+    job = app.start("order")
+    eventually(lambda: job.info(details=True).steps.total)
+    child = app.client.job(f"{job.id}-child")
+    eventually(lambda: child.info(details=True).steps.total == 3 and not child.info().running + job.info().running)
+    old = job.info().version
+
+    app.deploy(FIXED.replace('extract("child")', 'load("child")'))
+    with pytest.raises(FailedPrecondition, match=f"{child.id} does not fit.*{BOTH_LINES}"):
+        job.upgrade()
+    new = app.deploy(FIXED)
+    command = ("job", "upgrade", "--all", "--search", job.id)
+    assert cluster.cli(*command, "--dry-run", check=True).stdout == f"would upgrade job {job.id} to version {new}\n"
+    assert job.info().version == old
+    cluster.cli(*command, "--yes", check=True)
+
+    child.signal("price", "1,5")
+    assert job.result() == 1.5
+    assert app.effects()[0] == ["extract", "transform"]

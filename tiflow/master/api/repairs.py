@@ -1,0 +1,223 @@
+"""Retries and upgrades of workflows: has executors check a plan (`sched.apply.repairs`), and then proposes it.
+
+A check is a job with the new code, whose process can only read the steps of the run. Its id comes from what it
+compares, so a repeated request finds it again, also with another leader.
+"""
+
+import time
+from contextlib import suppress
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.master.api.jobs import JobService
+from tiflow.master.context import Context
+from tiflow.master.views.jobs import job_info
+from tiflow.rpc import api
+from tiflow.sched.apply.repairs import Move, Plan, compared_steps, plan_digest, plan_retry, plan_upgrade
+from tiflow.sched.apply.step_retry import renewed_keys, repeated_steps
+from tiflow.sched.state.commands import RetryTasks, UpgradeJob
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
+from tiflow.security.principal import Caller
+from tiflow.spec import names
+from tiflow.spec.deployed.calls import version_of
+from tiflow.spec.model import MASTER_GROUP, Blob, CheckedRun, JobSpec, Python, decode_results
+from tiflow.spec.steps import END, Verdict
+from tiflow.views.records import JobInfo, Repair
+
+CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
+WAIT_S_MAX = 30.0  #: for callers that do not wait for the checks themselves
+
+
+class RepairService:
+    def __init__(self, context: Context, jobs: JobService) -> None:
+        self._context = context
+        self._jobs = jobs
+
+    async def retry(self, state: State, job: Job, request: api.RetryJob, caller: Caller) -> JobInfo:
+        """Continue a workflow. `state` contains the job."""
+        if job.retry_token == request.token:
+            return replace(job_info(state, job), repair=Repair(version_of(job.spec)))
+        from_step = _step_number(state, job, request.from_step)
+        command = RetryTasks(job.id, request.token, job.uid, request.group, request.tasks, caller.name)
+        command = replace(command, same_version=request.same_version, from_step=from_step)
+        if job.ended_at_ms and not (job.parent or job.done):
+            await self._unarchive_with_children(job)
+        state = self._context.state
+        plan = plan_retry(state, state.job_of(job.uid) or job, command)
+        command = replace(command, checked=plan_digest(state, plan))
+        new_keys = sum(one.stop - one.start for one in renewed_keys(state, job.uid, from_step))
+        repair = Repair(version_of(plan[0].spec), version_of(job.spec), from_step, new_keys)
+        self._check_stored(plan)
+        if command.checked or _repeats_no_step(state, plan):
+            verdicts = await self._check(plan, request, caller)
+            if isinstance(verdicts, JobInfo):
+                return verdicts
+            await self._unarchive_with_children(job)  # the checks may have taken long
+            judge_retry(self._context.state, plan, verdicts)
+        await self._jobs.change(command, job.id)
+        return replace(await self._jobs.submitted_info(job), repair=repair)
+
+    async def upgrade_job(self, request: api.UpgradeJob, caller: Caller) -> JobInfo:
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if job.retry_token == request.token:
+            return replace(job_info(state, job), repair=Repair(version_of(job.spec)))
+        plan = plan_upgrade(state, job)
+        command = UpgradeJob(job.id, request.token, job.uid, plan_digest(state, plan), caller.name)
+        if command.checked:
+            verdicts = await self._check(plan, request, caller)
+            if isinstance(verdicts, JobInfo):
+                return verdicts
+            judge_upgrade(plan, verdicts)
+        if plan[0].changes_version and not request.dry_run:
+            await self._jobs.change(command, job.id)
+        repair = Repair(version_of(plan[0].spec), version_of(job.spec))
+        return replace(await self._jobs.submitted_info(job), repair=repair)
+
+    async def _unarchive_with_children(self, job: Job) -> None:
+        """A retry of a workflow continues its children in the same command."""
+        archive = self._context.archive
+        if archive is None:
+            return
+        await archive.unarchive(job.id, job.uid)
+        uids = [job.uid]
+        for uid in uids:  # it grows
+            children = [step for step in repeated_steps(self._context.state, uid) if step.child_uid]
+            for step in children:
+                with suppress(FailedPrecondition):  # the child has expired, so it begins again
+                    await archive.unarchive(step.child_id, step.child_uid)
+                uids.append(step.child_uid)
+
+    def _check_stored(self, plan: Plan) -> None:
+        for job, spec, from_step in plan:
+            outcomes = (step.outcome for step in compared_steps(self._context.state, job, from_step))
+            values = [one.data for one in outcomes if one and isinstance(one.data, Blob)]
+            self._context.leader.blobs.check_stored(replace(job, spec=spec), values)
+
+    async def _check(
+        self, plan: Plan, request: api.RetryJob | api.UpgradeJob, caller: Caller
+    ) -> list[Verdict] | JobInfo:
+        """Return a verdict for each move, or a check for which the caller must wait."""
+        specs = [check_spec(self._context.state, move) for move in plan]
+        checks = [await self._start(spec, caller) for spec in specs]
+        until_s = time.monotonic() + WAIT_S_MAX
+        verdicts = []
+        for check in reversed(checks):  # the last one tends to end last
+            if not request.returns_check:
+                wait_ms = max(0, int(1_000 * (until_s - time.monotonic())))
+                await self._jobs.wait_jobs(api.WaitJobs((check.uid,), wait_ms=wait_ms), caller)
+            state, job = await self._context.find(self._context.state, check.id, check.uid)
+            if job.ended_at_ms:
+                verdicts.append(verdict_of(state, job))
+            elif request.returns_check:
+                return job_info(state, job)
+            else:
+                raise FailedPrecondition(
+                    f"job {request.id} is still being checked; repeat the request when job {job.id} has ended"
+                )
+        for check in checks:
+            with suppress(NotFound):
+                await self._jobs.delete_job(api.DeleteJob(check.id, check.uid), caller)
+        return verdicts[::-1]
+
+    async def _start(self, spec: JobSpec, caller: Caller) -> Job:
+        context = self._context
+        if spec.id not in context.state.jobs:
+            own_token = f"check-{context.state.revision}-{spec.id[-16:]}"  # a deleted check must run again
+            with suppress(AlreadyExists):
+                await self._jobs.submit_job(api.SubmitJob(spec, own_token, context.proposer.wall_ms()), caller)
+        return (await context.find(context.state, spec.id))[1]
+
+
+def check_spec(state: State, move: Move) -> JobSpec:
+    """Return the job that checks a move. It has no name in the app, so that a deploy does not change its code."""
+    job, group = move.job, move.spec.groups[0]
+    assert isinstance(group.work, Python)
+    work = replace(group.work, deployed="", checks=CheckedRun(job.id, job.uid, job.key, move.from_step))
+    return JobSpec(
+        names.key_of(job.spec.project, f"check-{move.digest(state)[:16]}"),
+        (replace(group, work=work, limits=(), outputs=()),),
+        priority=100,  # somebody waits for it
+        labels={"check": str(job.uid)},
+        job_timeout_ms=CHECK_MS_MAX,
+        keep_ms=CHECK_MS_MAX,
+        project=job.spec.project,
+        open=True,
+    )
+
+
+def verdict_of(state: State, check: Job) -> Verdict:
+    """Return the result of a check that has ended."""
+    for _, row in state.results.of_group(check.uid, MASTER_GROUP):
+        if row.outcome == "succeeded":
+            with suppress(ValueError, TypeError):  # the user's code has run in the process that wrote it
+                return msgpack.decode(decode_results(row.results)[0], type=Verdict)  # type: ignore[arg-type]
+    return Verdict(failure=check.failure or "the check was canceled")
+
+
+def _require_fit(plan: Plan, verdicts: list[Verdict], remedy: str) -> None:
+    code = "the code"
+    if version := version_of(plan[0].spec):
+        code = f"version {version}"
+    for move, verdict in zip(plan, verdicts, strict=True):
+        if verdict.failure:
+            raise FailedPrecondition(f"job {move.job.id} could not be checked against {code}: {verdict.failure}")
+        if verdict.difference:
+            raise FailedPrecondition(f"job {move.job.id} does not fit {code}: {verdict.difference}; {remedy}")
+
+
+def judge_upgrade(plan: Plan, verdicts: list[Verdict]) -> None:
+    """Raise FailedPrecondition unless the upgrade may happen."""
+    _require_fit(plan, verdicts, "the run keeps its version")
+    for move, verdict in zip(plan, verdicts, strict=True):
+        if verdict.error:
+            raise FailedPrecondition(f"job {move.job.id} would fail in the current version: {verdict.error}")
+
+
+def judge_retry(state: State, plan: Plan, verdicts: list[Verdict]) -> None:
+    """Raise FailedPrecondition unless the retry may happen."""
+    remedy = "nothing has changed; repeat the steps that differ with --from STEP"
+    if plan[0].changes_version:
+        remedy += ", or keep the old code with --same-version"
+    _require_fit(plan, verdicts, remedy)
+    repeated = (step for move in plan for step in repeated_steps(state, move.job.uid))
+    restarts_child = any(step.child_uid and step.child_uid not in state.job_ids for step in repeated)
+    if restarts_child or not all(verdict.error for verdict in verdicts):
+        return
+    job, error = plan[0].job, verdicts[0].error
+    remedy = "fix the workflow, or repeat earlier steps with --from STEP"
+    for step in compared_steps(state, job, plan[0].from_step):
+        if step.outcome and step.outcome.error == error:
+            remedy = (
+                f"the failure of step {step.spec.number}, {step.spec.name}, is kept, because later steps have "
+                f"reacted to it; `tiflow job retry {names.shown(job.id)} --from {step.spec.number}` repeats them all"
+            )
+            break
+    raise FailedPrecondition(f"a retry of job {job.id} would run no step, and fail with {error}; {remedy}")
+
+
+def _repeats_no_step(state: State, plan: Plan) -> bool:
+    """Whether each function has raised an exception, and a retry keeps all the outcomes that have led to it."""
+    for job, _, from_step in plan:
+        repeated = [step.spec.kind for step in repeated_steps(state, job.uid, from_step) if not step.child_uid]
+        if from_step or repeated != [END]:
+            return False
+    return True
+
+
+def _step_number(state: State, job: Job, given: int | str | None) -> int:
+    """Return the number of the step that has this number or name; 0 for None."""
+    if given is None:
+        return 0
+    specs = [step.spec for step in state.steps.of(job.uid).steps.values() if step.spec.kind != END]
+    found = sorted(spec.number for spec in specs if str(given) in (str(spec.number), spec.name))
+    hint = f"`tiflow job get {names.shown(job.id)}` lists the steps"
+    if not found:
+        raise InvalidArgument(f"job {job.id} has no step {given!s:.130}; {hint}")
+    if len(found) > 1:
+        raise InvalidArgument(
+            f"job {job.id} has {len(found)} steps named {given}; give a number, such as {found[0]}; {hint}"
+        )
+    return found[0]

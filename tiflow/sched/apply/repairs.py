@@ -1,0 +1,209 @@
+"""Retries and upgrades of workflows, which may move a run and its children to the current version of their app.
+
+Both have three stages. The leader makes a `Plan`, executors check it (`master.api.repairs`), and a command carries it
+out. The command makes the plan again, and is refused unless that plan has the digest of the checked one.
+Decision 76 has the reasons.
+"""
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, ResourceExhausted
+from tiflow.sched.apply.calls import bound, following_parent, with_spec
+from tiflow.sched.apply.jobs import check_may_run_again, find_job
+from tiflow.sched.apply.step_retry import continue_job, continued_children, drop_calls, renewed_keys, repeated_steps
+from tiflow.sched.state.commands import RetryTasks, UpgradeJob
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
+from tiflow.sched.state.model import Job
+from tiflow.sched.state.tables import Tables
+from tiflow.spec.deployed.calls import version_of
+from tiflow.spec.keys import derive_key
+from tiflow.spec.model import MASTER_GROUP, JobSpec
+from tiflow.spec.steps import Step
+
+RENEWALS_MAX = 1_000  #: see `Job.renewals`; a part of the format
+
+
+class Move(NamedTuple):
+    """How one job continues."""
+
+    job: Job
+    spec: JobSpec
+    from_step: int = 0  #: the first of the steps that are repeated whatever their outcome; 0: none
+
+    @property
+    def changes_version(self) -> bool:
+        return self.spec is not self.job.spec
+
+    def digest(self, state: Tables) -> str:
+        """Identify the code and the steps that a check compares. Only a repair lowers the order of a job's steps,
+        and each repair has another token."""
+        job = self.job
+        history = (job.uid, job.retry_token, job.ended_at_ms, state.steps.of(job.uid).order)
+        return derive_key(job.key, *history, self.from_step, self.spec.groups[0].work.program.id)  # type: ignore[union-attr]
+
+
+Plan = list[Move]  #: the run comes first, and each child after its parent
+
+
+def plan_digest(state: Tables, plan: Plan) -> str:
+    """Return what a command must have as `checked`; "" if no recorded step meets other code."""
+    if not (plan[0].changes_version and state.steps.of(plan[0].job.uid).steps):
+        return ""
+    return derive_key("", *(move.digest(state) for move in plan))
+
+
+def compared_steps(state: Tables, job: Job, from_step: int) -> list[Step]:
+    """Return the steps that the code must fit, by their order. A child that continues keeps its step."""
+    steps = state.steps.of(job.uid).steps.copy()
+    if job.ended_at_ms:
+        for step in repeated_steps(state, job.uid, from_step):
+            if not step.child_uid or 0 < from_step <= step.spec.number:
+                del steps[step.spec.number]
+    return list(steps.values())
+
+
+def _check_is_root(state: Tables, job: Job, verb: str) -> None:
+    if job.parent is None:
+        return
+    if parent := state.job_of(job.parent[0]):
+        raise FailedPrecondition(f"job {job.id} is a step of job {parent.id}; {verb} that")
+    raise FailedPrecondition(f"job {job.id} is a step of another; {verb} that")
+
+
+def _current_spec(state: Tables, job: Job) -> JobSpec:
+    spec = bound(state, job.spec)
+    if version_of(spec) == version_of(job.spec):
+        return job.spec
+    return _runnable(spec)
+
+
+def _child_move(state: Tables, child: Job, parent: Move) -> Move:
+    if not parent.changes_version:
+        return Move(child, child.spec)
+    return Move(child, _runnable(following_parent(state, child.spec, parent.job.spec, parent.spec)))
+
+
+def _runnable(spec: JobSpec) -> JobSpec:
+    if spec.call is not None and spec.call.problem:
+        raise FailedPrecondition(f"job {spec.id} cannot use the current version: {spec.call.problem}")
+    return spec
+
+
+def _require_check(state: Tables, plan: Plan, checked: str) -> None:
+    if plan_digest(state, plan) != checked:
+        raise FailedPrecondition(f"job {plan[0].job.id} or its app has changed since the check; try again")
+
+
+# ---- retries
+
+
+def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
+    """Raises FailedPrecondition or ResourceExhausted if the job cannot be retried in this way."""
+    if command.group or command.tasks:
+        raise FailedPrecondition(f"job {job.id} can only continue as a whole; name no group and no tasks")
+    _check_is_root(state, job, "retry")
+    if job.done:
+        raise FailedPrecondition(f"job {job.id} has finished; submit it again")
+    check_may_run_again(state, job)
+    spec = job.spec
+    if not (command.same_version and job.started_at_ms):  # a job gets its version when it starts
+        spec = _current_spec(state, job)
+    plan = [Move(job, spec, command.from_step)]
+    for move in plan:  # it grows
+        plan += [_child_move(state, child, move) for child in continued_children(state, move.job, move.from_step)]
+    if command.from_step:
+        _check_can_repeat(state, job, command.from_step)
+    return plan
+
+
+def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
+    if len(job.renewals) + len(renewed_keys(state, job.uid, from_step)) > RENEWALS_MAX:
+        raise ResourceExhausted(f"job {job.id} cannot give so many different steps new keys; submit it again")
+    for number, step in state.steps.of(job.uid).steps.items():
+        if number < from_step or not step.child_uid:
+            continue
+        child = state.job_of(step.child_uid)
+        if child is not None and not child.ended_at_ms:
+            raise FailedPrecondition(f"job {child.id} has not ended; retry job {job.id} when it has")
+        exists = step.child_id in state.jobs or step.child_id in state.archived_jobs.uids
+        if exists and not step.child_id.endswith(step.spec.child_id(job.key)):
+            raise FailedPrecondition(
+                f"step {number} of job {job.id} would start another job with the id {step.child_id}; delete the "
+                "old one first"
+            )
+
+
+def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
+    """Continue a job that has failed or was canceled. Return it."""
+    plan = plan_retry(draft.state, job, command)
+    _require_check(draft.state, plan, command.checked)
+    for move in plan:
+        continue_job(draft, _moved(draft, move), command.token, move.from_step)
+    return draft.jobs[job.id]
+
+
+def _moved(draft: Draft, move: Move) -> Job:
+    if not move.changes_version:
+        return move.job
+    old, new = version_of(move.job.spec), version_of(move.spec)
+    if new:  # a child that its app does not list has no version of its own
+        draft.add_event(move.job.uid, JobEvent("updated", f"from version {old} to {new}"))
+    return replace(with_spec(move.job, move.spec), version=new)
+
+
+# ---- upgrades
+
+
+def plan_upgrade(state: Tables, job: Job) -> Plan:
+    """Raises FailedPrecondition if the job cannot be upgraded now."""
+    _check_is_root(state, job, "upgrade")
+    if not (job.spec.durable and version_of(job.spec)):
+        raise FailedPrecondition(f"job {job.id} cannot be upgraded, because it is not a workflow of an app")
+    if job.closed:
+        raise FailedPrecondition(f"job {job.id} has ended or is being stopped; a retry uses the current version")
+    plan = [Move(job, _current_spec(state, job))]
+    if not plan[0].changes_version:
+        return plan
+    for move in plan:  # it grows
+        # a process could still record steps of the old code
+        if move.job.uid in state.of_job or state.steps.of(move.job.uid).end:
+            raise FailedPrecondition(
+                f"job {move.job.id} is running; upgrade job {job.id} when it waits, or pause the running job first"
+            )
+        children = (state.job_of(step.child_uid) for step in state.steps.of(move.job.uid).open_steps())
+        plan += [_child_move(state, child, move) for child in children if child and not child.closed]
+    return plan
+
+
+def upgrade_job(draft: Draft, command: UpgradeJob) -> None:
+    job = find_job(draft.state, command.job_id, command.uid)
+    plan = plan_upgrade(draft.state, job)
+    if plan[0].changes_version:
+        _require_check(draft.state, plan, command.checked)
+        for move in plan:
+            _upgrade(draft, move, command.token)
+
+
+def _upgrade(draft: Draft, move: Move, token: str) -> None:
+    """Calls that wait in tasks of their own have the old function and options. So they are deleted, and the job is
+    woken to begin them again."""
+    state, job = draft.state, _moved(draft, move)
+    master, *groups = state.groups_of(job)
+    if job.started_at_ms:  # it holds its limits from its start to its end
+        own = replace(job.spec.groups[0], limits=move.job.spec.groups[0].limits)
+        job = replace(job, spec=replace(job.spec, groups=(own,)))
+    waiting = [group for group in groups if not group.ended]
+    for group in waiting:
+        draft.groups[job.uid, group.name] = replace(group, closed=True)
+        draft.closed.append((job.uid, group.name))
+    calls = [step for step in state.steps.of(job.uid).open_steps() if step.group]
+    for step in calls:
+        draft.job_steps[job.uid, step.spec.number] = None
+    job = drop_calls(draft, job, waiting, calls)
+    if retry := draft.retry((job.uid, MASTER_GROUP), 0):  # the job master may now run these calls itself
+        draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, attempt=job.removed_attempt + 1)
+    draft.jobs[job.id] = replace(job, retry_token=token)
+    draft.groups[job.uid, MASTER_GROUP] = replace(master, held=False, awaits=0, need=None, crash=None)

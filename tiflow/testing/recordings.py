@@ -1,0 +1,109 @@
+"""Replays a run of a cluster against the code of this process, with the check that `tiflow job upgrade` makes."""
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Struct, convert, msgpack
+
+from tiflow.client.job import Job
+from tiflow.python import calls
+from tiflow.python.encoding import ARGUMENTS, JSON, POSITION_BYTES, json_text_of
+from tiflow.python.pickling import packing
+from tiflow.python.runner import Function, callable_of
+from tiflow.python.running import Attempt
+from tiflow.python.signatures import from_json
+from tiflow.python.workflows import Arguments
+from tiflow.replay.check import CheckLedger
+from tiflow.replay.entry import check_job
+from tiflow.rpc import api
+from tiflow.spec import names
+from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
+from tiflow.spec.steps import END, RunInput, Step
+from tiflow.testing.eager_calls import as_attempt, attempt_variables
+from tiflow.testing.eager_steps import MemoryStore
+
+
+class _Recording(Struct):
+    id: str
+    input: RunInput
+    steps: list[Step]
+    blobs: dict[str, bytes]  #: by their SHA-256
+
+
+class _RecordedStore(MemoryStore):
+    def __init__(self, recording: _Recording) -> None:
+        self._blobs = {Blob(digest, len(data)): data for digest, data in recording.blobs.items()}
+
+
+def record(job: Job[Any]) -> bytes:
+    """Return the arguments and the recorded steps of a workflow, so that `replay` can use them without a cluster.
+
+    Raises:
+        FailedPrecondition: The job is not a workflow, or its steps have expired.
+        PermissionDenied: The caller does not have the role submitter.
+    """
+    client = job._client
+    page = client._masters.call(api.ListSteps(job.id, job.uid, with_input=True))
+    input, steps = page.input, list(page.steps)
+    assert input is not None
+    while page.next:
+        page = client._masters.call(api.ListSteps(job.id, job.uid, page.next))
+        steps += page.steps
+    project = job.info().project
+    store = client._new_upload(project).blobs
+    values = (*input.blobs, *(step.outcome.data for step in steps if step.outcome))
+    blobs = {one.sha256: bytes(store.read(project, one)) for one in values if isinstance(one, Blob)}
+    return msgpack.encode(_Recording(names.bare(job.id), input, steps, blobs))
+
+
+def replay(workflow: Function, run: Job[Any] | bytes) -> None:
+    """Check that a workflow takes the steps that a run has recorded. No task runs, and the run does not change.
+
+    The steps of children are not compared; replay each child with its own workflow. A run contains pickles, so only
+    replay runs that you trust.
+
+    Example::
+
+        tiflow.testing.replay(order, client.job("order-42"))
+
+    Args:
+        workflow: The new code.
+        run: A job in any state, or what `record` has returned for it.
+
+    Raises:
+        AssertionError: The workflow takes another step, and the message names both lines. Or the workflow raises an
+            exception that the run has not raised.
+    """
+    if isinstance(run, Job):
+        run = record(run)
+    recording = msgpack.decode(run, type=_Recording)
+    function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
+    item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
+    attempt = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
+    verdict = as_attempt(
+        attempt_variables(recording.id, key, 0, 1),
+        attempt.spec,
+        lambda: check_job(CheckLedger(recording.steps), attempt, function, item, store),
+    )
+    if verdict.difference:
+        raise AssertionError(f"{workflow.__name__} does not fit job {recording.id}: {verdict.difference}")
+    errors = [step.outcome.error for step in recording.steps if step.spec.kind == END and step.outcome]
+    if verdict.error and verdict.error not in errors:
+        raise AssertionError(f"{workflow.__name__} fails after the steps of job {recording.id}: {verdict.error}")
+
+
+def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> Arguments:
+    """A call by name has its arguments in one of the encodings of tasks."""
+    if not isinstance(item, msgpack.Ext):
+        return convert(item, Arguments)
+    pickled = bytes(item.data[POSITION_BYTES:])
+    if item.code == JSON:
+        args, kwargs = from_json(function, store.read(json_text_of(item)))
+    elif item.code == ARGUMENTS:
+        args, kwargs = msgpack.decode(item.data)
+    elif pickled.startswith(packing.PACKED):
+        args, kwargs = calls.unpack(packing.decode(pickled, store.read), store.read)
+    else:
+        args, kwargs = pickle.loads(pickled)
+    return Arguments(list(args), kwargs)
