@@ -7,9 +7,8 @@ from typing import Any
 from msgspec import Struct, convert, msgpack
 
 from tiflow.client.job import Job
-from tiflow.python import calls
 from tiflow.python.encoding import ARGUMENTS, JSON, POSITION_BYTES, json_text_of
-from tiflow.python.pickling import packing
+from tiflow.python.pickling import packing, script
 from tiflow.python.runner import Function, callable_of
 from tiflow.python.running import Attempt
 from tiflow.python.signatures import from_json
@@ -19,7 +18,7 @@ from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
-from tiflow.spec.steps import END, RunInput, Step
+from tiflow.spec.steps import END, JOB_CANCELED, RunInput, Step
 from tiflow.testing.eager_calls import as_attempt, attempt_variables
 from tiflow.testing.eager_steps import MemoryStore
 
@@ -60,8 +59,8 @@ def record(job: Job[Any]) -> bytes:
 def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     """Check that a workflow takes the steps that a run has recorded. No task runs, and the run does not change.
 
-    The steps of children are not compared; replay each child with its own workflow. A run contains pickles, so only
-    replay runs that you trust.
+    A canceled run is replayed up to its cancellation. The steps of children are not compared; replay each child with
+    its own workflow. A run contains pickles, so only replay runs that you trust.
 
     Example::
 
@@ -81,10 +80,11 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
     attempt = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
+    steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
     verdict = as_attempt(
         attempt_variables(recording.id, key, 0, 1),
         attempt.spec,
-        lambda: check_job(CheckLedger(recording.steps), attempt, function, item, store),
+        lambda: check_job(CheckLedger(steps), attempt, function, item, store),
     )
     if verdict.difference:
         raise AssertionError(f"{workflow.__name__} does not fit job {recording.id}: {verdict.difference}")
@@ -103,7 +103,9 @@ def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> A
     elif item.code == ARGUMENTS:
         args, kwargs = msgpack.decode(item.data)
     elif pickled.startswith(packing.PACKED):
-        args, kwargs = calls.unpack(packing.decode(pickled, store.read), store.read)
+        package = packing.decode(pickled, store.read)
+        buffers = [bytearray(store.read(blob)) for blob in package.buffers]
+        args, kwargs = script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
     else:
         args, kwargs = pickle.loads(pickled)
     return Arguments(list(args), kwargs)

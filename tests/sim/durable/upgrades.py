@@ -105,7 +105,7 @@ class Upgrades:
         elif state.jobs[job.id].retry_token == command.token:
             world.model.counts["upgrades"] += 1
             for child in state.jobs.values():
-                if child.parent and child.parent[0] == job.uid and not child.closed:
+                if child.parent and child.parent[0] == job.uid and not (child.closed or child.cancel_order):
                     is_current = _version(child.spec) == _version(state.jobs[job.id].spec)
                     world.model.require(is_current, "a child keeps the old version", child.id)
 

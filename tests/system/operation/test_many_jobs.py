@@ -152,10 +152,16 @@ def use_durable(ask: Ask) -> None:
 
 def use_app(ask: Ask) -> None:
     job = JobSpec("", (replace(NOWHERE, work=Python("a:f", deployed="shop/f")),), is_call=True)
-    version = AppVersion("a" * 12, GroupSpec("code", Python("")), {"f": AppFunction("a:f", job)})
+    master = replace(NOWHERE, name="master", work=Python("a:w", durable=True, deployed="shop/w"))
+    workflow = JobSpec("", (replace(master, items=items_encode([{}])),), open=True)
+    functions = {"f": AppFunction("a:f", job), "w": AppFunction("a:w", workflow)}
+    version = AppVersion("a" * 12, GroupSpec("code", Python("")), functions)
     ask(api.DeployApp("shop", version, token()[0]))
     ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
     ask(api.GetArguments("call"))
+    ask(api.StartCall("shop/w", api.JsonArguments(b"[[], {}]"), "run", *token()))
+    for request in (api.UpgradeJob("run", token()[0]), api.CancelJob("run"), api.DeleteJob("run")):
+        ask(request)
     ask(api.DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(api.GetApp("shop")).revision))
     ask(api.RollbackApp("shop", version.id, token()[0], ask(api.GetApp("shop")).revision))
     for request in (

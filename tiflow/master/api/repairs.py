@@ -24,7 +24,7 @@ from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.model import MASTER_GROUP, Blob, CheckedRun, JobSpec, Python, decode_results
-from tiflow.spec.steps import END, Verdict
+from tiflow.spec.steps import CONTINUE, END, Verdict
 from tiflow.views.records import JobInfo, Repair
 
 CHECK_MS_MAX = 600_000  #: a check may have to wait for a slot, and to install packages
@@ -211,7 +211,7 @@ def _step_number(state: State, job: Job, given: int | str | None) -> int:
     """Return the number of the step that has this number or name; 0 for None."""
     if given is None:
         return 0
-    specs = [step.spec for step in state.steps.of(job.uid).steps.values() if step.spec.kind != END]
+    specs = [step.spec for step in state.steps.of(job.uid).steps.values() if step.spec.kind not in (CONTINUE, END)]
     found = sorted(spec.number for spec in specs if str(given) in (str(spec.number), spec.name))
     hint = f"`tiflow job get {names.shown(job.id)}` lists the steps"
     if not found:

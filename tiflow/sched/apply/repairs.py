@@ -12,7 +12,14 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.apply.calls import bound, following_parent, with_spec
 from tiflow.sched.apply.jobs import check_may_run_again, find_job
-from tiflow.sched.apply.step_retry import continue_job, continued_children, drop_calls, renewed_keys, repeated_steps
+from tiflow.sched.apply.step_retry import (
+    cleanup_step,
+    continue_job,
+    continued_children,
+    drop_calls,
+    renewed_keys,
+    repeated_steps,
+)
 from tiflow.sched.state.commands import RetryTasks, UpgradeJob
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -21,7 +28,7 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.deployed.calls import version_of
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, JobSpec
-from tiflow.spec.steps import Step
+from tiflow.spec.steps import JOB_CANCELED, Step
 
 RENEWALS_MAX = 1_000  #: see `Job.renewals`; a part of the format
 
@@ -62,6 +69,8 @@ def compared_steps(state: Tables, job: Job, from_step: int) -> list[Step]:
         for step in repeated_steps(state, job.uid, from_step):
             if not step.child_uid or 0 < from_step <= step.spec.number:
                 del steps[step.spec.number]
+            elif step.outcome == JOB_CANCELED:
+                steps[step.spec.number] = replace(step, outcome=None)
     return list(steps.values())
 
 
@@ -107,6 +116,13 @@ def plan_retry(state: Tables, job: Job, command: RetryTasks) -> Plan:
     _check_is_root(state, job, "retry")
     if job.done:
         raise FailedPrecondition(f"job {job.id} has finished; submit it again")
+    undone = cleanup_step(state, job.uid)
+    first = state.steps.of(job.uid).steps.get(command.from_step)
+    if undone and (first is None or first.spec.is_cleanup):
+        raise FailedPrecondition(
+            f"job {job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
+            f"({undone.spec.line}); start a new job, or name the first step that it has undone with --from STEP"
+        )
     check_may_run_again(state, job)
     spec = job.spec
     if not (command.same_version and job.started_at_ms):  # a job gets its version when it starts
@@ -123,7 +139,7 @@ def _check_can_repeat(state: Tables, job: Job, from_step: int) -> None:
     if len(job.renewals) + len(renewed_keys(state, job.uid, from_step)) > RENEWALS_MAX:
         raise ResourceExhausted(f"job {job.id} cannot give so many different steps new keys; submit it again")
     for number, step in state.steps.of(job.uid).steps.items():
-        if number < from_step or not step.child_uid:
+        if number < from_step or not step.child_id:
             continue
         child = state.job_of(step.child_uid)
         if child is not None and not child.ended_at_ms:
@@ -162,7 +178,7 @@ def plan_upgrade(state: Tables, job: Job) -> Plan:
     _check_is_root(state, job, "upgrade")
     if not (job.spec.durable and version_of(job.spec)):
         raise FailedPrecondition(f"job {job.id} cannot be upgraded, because it is not a workflow of an app")
-    if job.closed:
+    if job.closed or job.cancel_order:
         raise FailedPrecondition(f"job {job.id} has ended or is being stopped; a retry uses the current version")
     plan = [Move(job, _current_spec(state, job))]
     if not plan[0].changes_version:
@@ -174,7 +190,9 @@ def plan_upgrade(state: Tables, job: Job) -> Plan:
                 f"job {move.job.id} is running; upgrade job {job.id} when it waits, or pause the running job first"
             )
         children = (state.job_of(step.child_uid) for step in state.steps.of(move.job.uid).open_steps())
-        plan += [_child_move(state, child, move) for child in children if child and not child.closed]
+        for child in filter(None, children):
+            if not (child.closed or child.cancel_order):
+                plan.append(_child_move(state, child, move))
     return plan
 
 

@@ -19,7 +19,7 @@ from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Ended, Group, Job, Retry
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import CALL, Renewal, Step
+from tiflow.spec.steps import CALL, CANCELED, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Renewal, Step
 
 
 def continue_with_children(draft: Draft, job: Job, token: str) -> None:
@@ -29,13 +29,22 @@ def continue_with_children(draft: Draft, job: Job, token: str) -> None:
         continue_job(draft, one, token)
 
 
+def cleanup_step(state: Tables, uid: int) -> Step | None:
+    """Return the first step that a function has taken after `Canceled`. Its earlier steps may have been undone."""
+    steps = state.steps.of(uid).steps.values()
+    return next((step for step in steps if step.spec.is_cleanup and step.spec.kind not in (CANCELED, END)), None)
+
+
 def continued_children(state: Tables, job: Job, from_step: int = 0) -> Iterator[Job]:
     """Yield the children that a retry continues. Raises FailedPrecondition if the job has not ended."""
     if not job.ended_at_ms:
         raise FailedPrecondition(f"job {job.id} has not ended; retry when it has")
     for step in repeated_steps(state, job.uid):
         child = state.job_of(step.child_uid)
-        if child is not None and child.closed and not 0 < from_step <= step.spec.number:
+        if child is None or 0 < from_step <= step.spec.number:
+            continue
+        has_undone = child.ended_at_ms and cleanup_step(state, child.uid)
+        if (child.closed or child.cancel_order) and not has_undone:
             yield child
 
 
@@ -46,34 +55,43 @@ def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step
     has_raised = last and last.outcome and last.outcome.error
     kept = set(last.spec.needs) if last and has_raised and not last.spec.is_full else steps.steps
     timeouts = {number for number, one in steps.steps.items() if one.spec.is_timeout}
-    others = (number for number, step in steps.steps.items() if number not in timeouts and step is not last)
+    others = (
+        number
+        for number, step in steps.steps.items()
+        if number not in timeouts and step.spec.kind not in (END, CANCELED)
+    )
     newest = max(others, default=0) if has_raised or last is None else math.inf
     for number, step in steps.steps.items():
+        if 0 < from_step <= number:
+            yield step
+            continue
+        if step.outcome == FUTURE_CANCELED and step is not last:
+            continue
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
         # otherwise its time would be over before a repeated step ends
         begins_again = number in timeouts and (number > newest or number not in kept)
         if (
             was_interrupted
+            or step.outcome == JOB_CANCELED
             or begins_again
-            or 0 < from_step <= number
             or (step.outcome and step.outcome.error and (number not in kept or step is last))
         ):
             yield step
 
 
 def renewed_keys(state: Tables, uid: int, from_step: int) -> list[Renewal]:
-    """Return the steps that get new keys in a retry from this step: calls that have succeeded, and children."""
+    """Return the steps that get new keys in a retry from this step: calls that have succeeded, and jobs."""
     renewed = []
     for number, step in state.steps.of(uid).steps.items():
         has_succeeded = step.spec.kind == CALL and step.outcome and not step.outcome.error
-        if 0 < from_step <= number and (has_succeeded or step.child_uid):
-            renewed.append((step.spec.kind, step.spec.name, step.spec.ordinal))
+        if 0 < from_step <= number and (has_succeeded or step.child_id):
+            renewed.append((step.spec.series, step.spec.ordinal))
     ranges: list[Renewal] = []
-    for kind, name, ordinal in sorted(renewed):
-        if ranges and (ranges[-1].kind, ranges[-1].name, ranges[-1].stop) == (kind, name, ordinal):
+    for series, ordinal in sorted(renewed):
+        if ranges and (ranges[-1].series, ranges[-1].stop) == (series, ordinal):
             ranges[-1] = replace(ranges[-1], stop=ordinal + 1)
         else:
-            ranges.append(Renewal(kind, name, ordinal, ordinal + 1))
+            ranges.append(Renewal(series, ordinal, ordinal + 1))
     return ranges
 
 
@@ -96,9 +114,12 @@ def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None
     for step in repeated:
         if not step.child_uid or 0 < from_step <= step.spec.number:
             draft.job_steps[uid, step.spec.number] = None
-        elif state.job_of(step.child_uid) is None:
+        elif (child := state.job_of(step.child_uid)) is None:
             draft.job_steps[uid, step.spec.number] = None
             gone.append(step.child_id)
+        elif child.ended_at_ms and cleanup_step(state, child.uid):
+            outcome = Outcome.of_error(f"job {child.id} was canceled, and has undone its work")
+            draft.write_step(uid, replace(step, outcome=outcome, order=draft.next_order(uid)))
         else:
             draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))
     for number, _ in state.results.of_group(uid, MASTER_GROUP):
@@ -111,6 +132,7 @@ def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None
         draft.retries[uid, MASTER_GROUP, 0] = Retry(0, job.removed_attempt + 1, state.now_ms, stop=1)
     job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0, follow_up=None)
     job = replace(job, retry_token=token, renewals=(*job.renewals, *renewed_keys(state, uid, from_step)))
+    job = replace(job, cancel_order=0)
     draft.jobs[job.id] = with_deadlines(job, state.now_ms)
     draft.add_event(uid, JobEvent("retried", f"from step {from_step}" if from_step else ""))
     if gone:
