@@ -8,7 +8,7 @@ import pickle
 import traceback
 from collections.abc import Callable
 from contextlib import closing
-from typing import Any
+from typing import Any, Never
 
 from msgspec import convert, msgpack
 
@@ -28,7 +28,7 @@ from tiflow.spec import names
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, CheckedRun
 from tiflow.spec.notifications import EVENT_VARIABLE
-from tiflow.spec.steps import JOB_CANCELED, Step, StepRequest, Verdict
+from tiflow.spec.steps import JOB_CANCELED, Outcome, Step, StepRequest, Verdict
 
 
 def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], item: Any) -> bytes:
@@ -39,7 +39,7 @@ def run_task(process: Process, attempt: Attempt, function: Callable[..., Any], i
         raise CannotRun(f"the arguments of the job cannot be read: {error}") from None
     run_item = _run_step if arguments.step else run_job
     with closing(Store(process, attempt)) as store:
-        if checked := getattr(attempt.spec.work, "checks", None):
+        if checked := attempt.spec.checks:
             return _run_check(checked, process, attempt, function, arguments, store)
         return run_item(process, attempt, function, arguments, store)
 
@@ -92,17 +92,19 @@ def run_job(
 
 
 def check_job(
-    ledger: CheckLedger, attempt: Attempt, function: Callable[..., Any], item: Arguments, store: Store
-) -> Verdict:
-    """Replay the function of a workflow as far as the recorded steps reach."""
-    error = ""
+    process: Process,
+    attempt: Attempt,
+    function: Callable[..., Any],
+    item: Arguments,
+    store: Store,
+    ledger: CheckLedger,
+) -> Never:
+    """Replay the function of a workflow as far as the recorded steps reach. Raises Leaving."""
     try:
-        run_job(ledger.process, attempt, function, item, store, ledger)
+        run_job(process, attempt, function, item, store, ledger)
     except CallFailed as failed:
-        error = failed.raised.description
-    except running.Leaving:
-        pass
-    return Verdict(ledger.process.error, error)
+        ledger.conclude(Verdict(error=failed.raised.description))
+    ledger.conclude(Verdict())
 
 
 def _run_check(
@@ -114,7 +116,11 @@ def _run_check(
     store: Store,
 ) -> bytes:
     """The function sees the identity of the checked run, because it may have passed that to its steps."""
-    ledger = CheckLedger(Ledger(process, is_first_attempt=False).steps.values())
+
+    def report(verdict: Verdict) -> None:
+        ask(process, StepRequest(outcome=Outcome(msgpack.encode(verdict))))
+
+    ledger = CheckLedger(process, Ledger(process, is_first_attempt=False).steps.values(), report)
     identity = {
         "TIFLOW_JOB_ID": names.bare(checked.id),
         "TIFLOW_JOB_UID": str(checked.uid),
@@ -122,14 +128,10 @@ def _run_check(
     }
     own = {name: os.environ.get(name, "") for name in identity}
     os.environ.update(identity)
-    process.unwinds = False
     try:
-        return msgpack.encode(check_job(ledger, attempt._replace(job_key=checked.key), function, item, store))
+        check_job(process, attempt._replace(job_key=checked.key), function, item, store, ledger)
     finally:
-        process.unwinds = True
         os.environ.update(own)
-        if ledger.process.is_retired:
-            process.retire()
 
 
 def _run_round(process: Process, replay: Replay, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:

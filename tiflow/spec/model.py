@@ -162,7 +162,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: APP/FUNCTION if this calls a function of an app in the job's project (`deployed.apps`). `program.id` is then
     #: the version whose code the group has; "": it has none yet
     deployed: str = ""
-    checks: CheckedRun | None = None  #: if set, this workflow takes no step, and its result is a `steps.Verdict`
+    checks: CheckedRun | None = None  #: if set, this workflow takes no step, and only records a `steps.Verdict`
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):
@@ -437,6 +437,11 @@ class GroupSpec(Record, frozen=True):
     def is_attached(self) -> bool:
         """See `Python.attached`."""
         return type(self.work) is Python and self.work.attached
+
+    @property
+    def checks(self) -> CheckedRun | None:
+        """See `Python.checks`."""
+        return self.work.checks if type(self.work) is Python else None
 
     @property
     def items_from(self) -> str:

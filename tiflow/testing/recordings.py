@@ -2,15 +2,17 @@
 
 import pickle
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, Never
 
 from msgspec import Struct, convert, msgpack
 
 from tiflow.client.job import Job
 from tiflow.python.encoding import ARGUMENTS, JSON, POSITION_BYTES, json_text_of
+from tiflow.python.handlers import stack_has_handlers
 from tiflow.python.pickling import packing, script
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.running import Attempt
+from tiflow.python.running import Attempt, Leaving
 from tiflow.python.signatures import from_json
 from tiflow.python.workflows import Arguments
 from tiflow.replay.check import CheckLedger
@@ -18,8 +20,9 @@ from tiflow.replay.entry import check_job
 from tiflow.rpc import api
 from tiflow.spec import names
 from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
-from tiflow.spec.steps import END, JOB_CANCELED, RunInput, Step
+from tiflow.spec.steps import END, JOB_CANCELED, RunInput, Step, Verdict
 from tiflow.testing.eager_calls import as_attempt, attempt_variables
+from tiflow.testing.eager_stack import Stack
 from tiflow.testing.eager_steps import MemoryStore
 
 
@@ -33,6 +36,35 @@ class _Recording(Struct):
 class _RecordedStore(MemoryStore):
     def __init__(self, recording: _Recording) -> None:
         self._blobs = {Blob(digest, len(data)): data for digest, data in recording.blobs.items()}
+
+
+class _LocalProcess:
+    """The `running.Process` of a check."""
+
+    stopped = unwinds = is_leaving = False
+    stack: Stack
+
+    def __init__(self) -> None:
+        self.verdicts: list[Verdict] = []  #: the first one counts
+
+    def ask(self, request: bytes) -> Never:
+        raise AssertionError("a check has no leader")
+
+    def mark_step(self, number: int) -> None:
+        """No step runs."""
+
+    def is_success(self, error: SystemExit) -> bool:
+        return not error.code
+
+    def retire(self) -> None:
+        """The process belongs to the test."""
+
+    def leave(self, error: str = "") -> Never:
+        self.verdicts.append(Verdict(error=error))
+        self.is_leaving = True
+        if stack_has_handlers():
+            self.stack.pause()  # for good
+        raise Leaving
 
 
 def record(job: Job[Any]) -> bytes:
@@ -81,11 +113,15 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
     attempt = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
     steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
-    verdict = as_attempt(
-        attempt_variables(recording.id, key, 0, 1),
-        attempt.spec,
-        lambda: check_job(CheckLedger(steps), attempt, function, item, store),
-    )
+    process = _LocalProcess()
+
+    def check() -> None:
+        with suppress(Leaving):
+            check_job(process, attempt, function, item, store, CheckLedger(process, steps, process.verdicts.append))
+
+    process.stack = Stack(lambda: as_attempt(attempt_variables(recording.id, key, 0, 1), attempt.spec, check))
+    process.stack.run()
+    verdict = process.verdicts[0]
     if verdict.difference:
         raise AssertionError(f"{workflow.__name__} does not fit job {recording.id}: {verdict.difference}")
     errors = [step.outcome.error for step in recording.steps if step.spec.kind == END and step.outcome]

@@ -55,7 +55,10 @@ def alarming():
 @tiflow.workflow
 def approval():
     extract("child")
-    return transform.submit(tiflow.signal("price"))
+    try:
+        return transform(tiflow.signal("price"))
+    finally:
+        log("finally")
 
 @tiflow.workflow
 def order():
@@ -156,7 +159,7 @@ def test_a_repeated_child_starts_again_with_new_keys_when_its_id_is_free(app: Ap
     app.client.job(child.id).signal("price", "2")
 
     assert job.result() == 2
-    assert len(set(app.effects()[1])) == 4
+    assert len(set(app.effects()[1])) == 6
 
 
 def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Cluster):
@@ -170,6 +173,7 @@ def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Clus
     with pytest.raises(FailedPrecondition, match=f"{child.id} does not fit.*{BOTH_LINES}"):
         job.upgrade()
     new = app.deploy(FIXED)
+    tiflow.testing.replay(app.local("approval"), child)
     command = ("job", "upgrade", "--all", "--search", job.id)
     assert cluster.cli(*command, "--dry-run", check=True).stdout == f"would upgrade job {job.id} to version {new}\n"
     assert job.info().version == old
@@ -177,4 +181,4 @@ def test_an_upgrade_reaches_children_and_calls_that_wait(app: App, cluster: Clus
 
     child.signal("price", "1,5")
     assert job.result() == 1.5
-    assert app.effects()[0] == ["extract", "transform"]
+    assert app.effects()[0] == ["extract", "transform", "finally"]

@@ -17,11 +17,13 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
+from tiflow.master.api.repairs import check_spec
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.archiving.prune import archive_of, prunable
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.repairs import plan_digest, plan_upgrade
 from tiflow.sched.plan.duties import due, due_timers
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
@@ -93,6 +95,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    UpgradeJob,
     UseToken,
     WakeJobs,
     WriteCheckpoints,
@@ -765,6 +768,38 @@ class Recorder:
         self.propose(RetryTasks("durable", "again"), *cancels)
         assert not any(state.jobs[id].closed for id in ("durable", "child"))
         self.loop_and_cancel(replace(spec, id="loop"), on)
+        self.repair(replace(spec, id="repaired"), on)
+
+    def repair(self, spec: JobSpec, on: tuple[str, int]) -> None:
+        """A workflow is checked and upgraded while a call waits, and is retried from its first step."""
+        state = self.machine.state
+        master = replace(spec.groups[0], work=Python("m:f", durable=True, deployed="flows/f"))
+        spec = replace(spec, groups=(master,))
+
+        def deploy(letter: str) -> None:
+            functions = {"f": AppFunction("m:f", replace(spec, id=""))}
+            version = AppVersion(letter * 12, GroupSpec("code", Python("", (".",))), functions)
+            known = state.apps.get("flows")
+            self.propose(DeployApp("flows", version, letter, known.current.revision if known else 0))
+
+        def run(job: JobSpec, *records: RecordSteps) -> None:
+            self.propose(SubmitJob(job, job.id, self.now_ms))
+            own = state.next_placement
+            self.propose(PlaceTasks((Place(state.jobs[job.id].uid, "master", 0, 1, 1, *on),)))
+            self.propose(*(replace(record, placement=own) for record in records))
+            self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "released"),)))
+
+        deploy("a")
+        first = RecordSteps(0, begin=(StepSpec(1, CALL, "f", generation=1),), outcome=Outcome(b"value"))
+        run(spec, first, RecordSteps(0, begin=(StepSpec(2, CALL, "g"),), group=replace(master, name="g-2")))
+        deploy("b")
+        plan = plan_upgrade(state, job := state.jobs[spec.id])
+        verdict = RecordSteps(0, begin=(StepSpec(1, END),), outcome=Outcome(b"\x80"))
+        run(check_spec(state, plan[0]._replace(from_step=2)), verdict)
+        self.propose(UpgradeJob(job.id, "upgrade", job.uid, plan_digest(state, plan), "ada"))
+        self.propose(CancelJob(job.id, force=True), RetryTasks(job.id, "refused", checked="stale"))
+        self.propose(RetryTasks(job.id, "retry", same_version=True, from_step=1))
+        assert (state.jobs[job.id].version, len(state.jobs[job.id].renewals)) == ("b" * 12, 1)
 
     def loop_and_cancel(self, spec: JobSpec, on: tuple[str, int]) -> None:
         """A workflow starts a job, cancels a future, continues as new, and is canceled twice."""

@@ -23,7 +23,7 @@ from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.deployed.calls import version_of
-from tiflow.spec.model import MASTER_GROUP, Blob, CheckedRun, JobSpec, Python, decode_results
+from tiflow.spec.model import Blob, CheckedRun, JobSpec, Python
 from tiflow.spec.steps import CONTINUE, END, Verdict
 from tiflow.views.records import JobInfo, Repair
 
@@ -150,10 +150,10 @@ def check_spec(state: State, move: Move) -> JobSpec:
 
 def verdict_of(state: State, check: Job) -> Verdict:
     """Return the result of a check that has ended."""
-    for _, row in state.results.of_group(check.uid, MASTER_GROUP):
-        if row.outcome == "succeeded":
-            with suppress(ValueError, TypeError):  # the user's code has run in the process that wrote it
-                return msgpack.decode(decode_results(row.results)[0], type=Verdict)  # type: ignore[arg-type]
+    end = state.steps.of(check.uid).end
+    if end and end.outcome and isinstance(end.outcome.data, bytes):
+        with suppress(ValueError):  # the user's code has run in the process that wrote it
+            return msgpack.decode(end.outcome.data, type=Verdict)
     return Verdict(failure=check.failure or "the check was canceled")
 
 

@@ -138,8 +138,8 @@ class StepRequests:
             return StepReply(must_exit=self._is_over(placement, call.index))
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not a workflow")
-        if checked := getattr(self._machine.state.jobs[placement.job_id].spec.groups[0].work, "checks", None):
-            return await self._checked_steps(placement, checked, request.after)
+        if checked := self._machine.state.jobs[placement.job_id].spec.groups[0].checks:
+            return await self._answer_check(placement, checked, request)
         if placement.group == MASTER_GROUP and request.after > self._machine.state.steps.of(uid).order:
             return _EXIT  # the process has outlasted a restore that has lost some of its steps
         if request.child is not None:
@@ -179,8 +179,11 @@ class StepRequests:
             return reply
         return replace(reply, crash=crash)
 
-    async def _checked_steps(self, placement: Placement, checked: CheckedRun, after: int) -> StepReply:
-        """Whatever a check asks for, it only reads."""
+    async def _answer_check(self, placement: Placement, checked: CheckedRun, request: StepRequest) -> StepReply:
+        """A check can only read the steps of the run, and record its verdict as its own step END."""
+        if request.outcome is not None:
+            await self._record(placement, 0, StepRequest(begin=(StepSpec(1, END),), outcome=request.outcome))
+            return _EXIT
         state = self._machine.state
         project = state.jobs[placement.job_id].spec.project
         if checked.uid not in state.job_ids:
@@ -188,7 +191,7 @@ class StepRequests:
         job = state.job_of(checked.uid)
         if job is None or job.spec.project != project:
             raise FailedPrecondition("the job that it checks was deleted")
-        return _page([step for step in compared_steps(state, job, checked.from_step) if step.order > after])
+        return _page([step for step in compared_steps(state, job, checked.from_step) if step.order > request.after])
 
     async def _record(self, placement: Placement, index: int, request: StepRequest) -> bool:
         """Commit the steps of a request, and return whether the process goes on. The same log entry places the new

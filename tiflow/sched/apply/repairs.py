@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, ResourceExhausted
 from tiflow.sched.apply.calls import bound, following_parent, with_spec
-from tiflow.sched.apply.jobs import check_may_run_again, find_job
+from tiflow.sched.apply.jobs import check_may_run_again, close_job, find_job
 from tiflow.sched.apply.step_retry import (
     cleanup_step,
     continue_job,
@@ -106,6 +106,14 @@ def _require_check(state: Tables, plan: Plan, checked: str) -> None:
         raise FailedPrecondition(f"job {plan[0].job.id} or its app has changed since the check; try again")
 
 
+def end_check(draft: Draft, job: Job) -> Job:
+    """Cancel a check whose process has recorded its verdict and left, because its function may never return."""
+    if job.spec.groups[0].checks and draft.step(job.uid, 1) and not draft.groups_of(job)[0].running:
+        close_job(draft, replace(job, cancel_requested=True))
+        return draft.jobs[job.id]
+    return job
+
+
 # ---- retries
 
 
@@ -190,9 +198,8 @@ def plan_upgrade(state: Tables, job: Job) -> Plan:
                 f"job {move.job.id} is running; upgrade job {job.id} when it waits, or pause the running job first"
             )
         children = (state.job_of(step.child_uid) for step in state.steps.of(move.job.uid).open_steps())
-        for child in filter(None, children):
-            if not (child.closed or child.cancel_order):
-                plan.append(_child_move(state, child, move))
+        active = (child for child in children if child and not (child.closed or child.cancel_order))
+        plan += [_child_move(state, child, move) for child in active]
     return plan
 
 

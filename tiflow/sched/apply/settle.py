@@ -7,6 +7,7 @@ from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
+from tiflow.sched.apply.repairs import end_check
 from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -34,6 +35,7 @@ def _settle_job(draft: Draft, uid: int) -> None:
     if job.spec.durable and not job.closed:
         stop_steps(draft, job)
         job = begin_round(draft, job)
+        job = end_check(draft, job)
     failed = _failed(draft, job) if job.spec.max_failures else 0
     if failed and failed >= job.spec.max_failures and not job.closed:
         tasks = "1 task" if failed == 1 else f"{failed} tasks"
