@@ -23,7 +23,7 @@ from tiflow.sched.apply.archiving.prune import archive_of, prunable
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.repairs import plan_digest, plan_upgrade
+from tiflow.sched.apply.repairs import plan_digest, plan_retry, plan_upgrade
 from tiflow.sched.plan.duties import due, due_timers
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
@@ -160,6 +160,7 @@ from tiflow.spec.steps import (
     START,
     Need,
     Outcome,
+    Renewal,
     StepSpec,
 )
 
@@ -195,7 +196,7 @@ def test_the_log_uses_every_command_and_every_field() -> None:
 
     unused = all_fields(AnyCommand) - found
     # UnarchiveJob only copies records of the state, whose fields the snapshot covers
-    copied = (*STORED, FollowUp, TaskStep)
+    copied = (*STORED, FollowUp, Renewal, TaskStep)
     assert sorted(f"{kind.__name__}.{name}" for kind, name in unused if kind not in copied) == []
 
 
@@ -797,9 +798,12 @@ class Recorder:
         verdict = RecordSteps(0, begin=(StepSpec(1, END),), outcome=Outcome(b"\x80"))
         run(check_spec(state, plan[0]._replace(from_step=2)), verdict)
         self.propose(UpgradeJob(job.id, "upgrade", job.uid, plan_digest(state, plan), "ada"))
-        self.propose(CancelJob(job.id, force=True), RetryTasks(job.id, "refused", checked="stale"))
-        self.propose(RetryTasks(job.id, "retry", same_version=True, from_step=1))
-        assert (state.jobs[job.id].version, len(state.jobs[job.id].renewals)) == ("b" * 12, 1)
+        self.propose(CancelJob(job.id, force=True))
+        self.propose(RetryTasks(job.id, "same", same_version=True), CancelJob(job.id, force=True))
+        deploy("c")
+        retry = RetryTasks(job.id, "retry", from_step=1)
+        self.propose(replace(retry, checked=plan_digest(state, plan_retry(state, state.jobs[job.id], retry))))
+        assert (state.jobs[job.id].version, len(state.jobs[job.id].renewals)) == ("c" * 12, 1)
 
     def loop_and_cancel(self, spec: JobSpec, on: tuple[str, int]) -> None:
         """A workflow starts a job, cancels a future, continues as new, and is canceled twice."""
