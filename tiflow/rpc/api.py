@@ -198,6 +198,7 @@ class ListSteps(Request[StepPage], frozen=True):
     uid: Count = 0
     start: Count = 0  #: lowest number
     limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
+    with_input: bool = False  #: needs the role submitter
 
 
 class CheckJob(Request[JobInfo], frozen=True):
@@ -266,6 +267,21 @@ class RetryJob(Request[JobInfo], frozen=True):
     group: Text = ""  #: only tasks of this group; "": all groups
     tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of the group; (): all tasks
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+    same_version: bool = False  #: whether a workflow of an app keeps its version
+    from_step: Count | Text | None = None  #: number or name of a step that is repeated, with all later steps
+    returns_check: bool = False  #: see `UpgradeJob`
+
+
+class UpgradeJob(Request[JobInfo], frozen=True):
+    """Move a waiting workflow to the current version of its app, if that version fits the recorded steps."""
+
+    right = Right(SUBMITTER, job="id")
+    id: Text
+    token: Text
+    dry_run: bool = False  #: whether to only check the new version
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+    #: whether the reply may be an unfinished check, which has no `repair`. The caller waits for it, and asks again
+    returns_check: bool = False
 
 
 class ReadMember(Request[MemberReply], frozen=True):
@@ -576,6 +592,8 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     paused: bool | None = None  #: None: a schedule that is replaced stays paused if it is
     replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
     dry_run: bool = False  #: only return the schedule as it would be, with its next times
+    function: Text = ""  #: APP/FUNCTION that the runs call; then `spec` only names the project
+    arguments: JsonArguments = JsonArguments(b"[[], {}]")  #: of `function`
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):
@@ -607,8 +625,26 @@ class DeleteSchedule(Request[None], frozen=True):
     name: Text
 
 
+class StartBackfill(Request[ScheduleInfo], frozen=True):
+    """Start the runs for past times of a schedule. `times_ms` of the reply has the chosen times."""
+
+    right = Right(SUBMITTER, schedule="name")
+    name: Text
+    start: Text  #: the first date or time in ISO 8601, by default in the time zone of the schedule
+    end: Text  #: the last date or time
+    token: Text
+    concurrency: Count = 1
+    only: tuple[Text, ...] = ()  #: "failed", "missing" or both; by default all times run
+    dry_run: bool = False
+
+
+class StopBackfill(Request[ScheduleInfo], frozen=True):
+    right = Right(SUBMITTER, schedule="name")
+    name: Text
+
+
 class TriggerSchedule(Request[JobInfo], frozen=True):
-    """Start a run now, even if another one has not ended."""
+    """Start a run now, if `overlap` of the schedule allows that."""
 
     right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text

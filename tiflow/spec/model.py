@@ -125,6 +125,15 @@ class Program(Record, frozen=True):
         return bool(self.id) and not self.python
 
 
+class CheckedRun(Record, frozen=True):
+    """The workflow whose recorded steps a check replays. It is in the same project as the check."""
+
+    id: str
+    uid: int
+    key: str
+    from_step: int = 0  #: the steps from this one on are left out; 0: none
+
+
 class Python(Record, frozen=True, tag="python", tag_field="work"):
     """Calls of Python functions, which run in reused worker processes.
 
@@ -153,6 +162,7 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     #: APP/FUNCTION if this calls a function of an app in the job's project (`deployed.apps`). `program.id` is then
     #: the version whose code the group has; "": it has none yet
     deployed: str = ""
+    checks: CheckedRun | None = None  #: if set, this workflow takes no step, and only records a `steps.Verdict`
 
 
 class Framework(Record, frozen=True, tag="framework", tag_field="work"):
@@ -356,6 +366,16 @@ class Cause(Record, frozen=True):
     ended_at_ms: Millis = 0
 
 
+class ScheduledTime(Record, frozen=True):
+    """The time that a run of a schedule is for. The steps, children and follow-ups of the run inherit it."""
+
+    local: Annotated[str, Length(1, TOKEN_CHARS_MAX)]  #: in ISO 8601, with the offset of `timezone`
+    timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
+    run_id: str = ""
+    at_ms: Millis = 0  #: the same time; 0 for a run that was started by hand
+    until_ms: Millis = 0  #: the following time of the schedule
+
+
 class GroupSpec(Record, frozen=True):
     """A group of `count` tasks with the same description. A group without tasks succeeds at once."""
 
@@ -400,6 +420,7 @@ class GroupSpec(Record, frozen=True):
     limits: tuple[LimitUse, ...] = ()
     #: async calls that may share one worker process, its slot and its `resources`
     calls_per_worker: Annotated[int, Between(1, CALLS_PER_WORKER_MAX)] = 1
+    scheduled: ScheduledTime | None = None  #: set by the schedule that starts the job
 
     @property
     def threads(self) -> int:
@@ -427,6 +448,11 @@ class GroupSpec(Record, frozen=True):
     def is_attached(self) -> bool:
         """See `Python.attached`."""
         return type(self.work) is Python and self.work.attached
+
+    @property
+    def checks(self) -> CheckedRun | None:
+        """See `Python.checks`."""
+        return self.work.checks if type(self.work) is Python else None
 
     @property
     def items_from(self) -> str:
@@ -493,6 +519,11 @@ class JobSpec(Record, frozen=True):
     start_at_ms: Annotated[Millis, Between(0, START_AT_MS_MAX)] = 0
     #: a submission joins the job of its project that has this key and has not ended, if there is one; "": none
     unique: Annotated[str, Length(0, UNIQUE_CHARS_MAX)] = ""
+
+    @property
+    def scheduled(self) -> ScheduledTime | None:
+        """The time that the job is for, if a schedule has started it."""
+        return self.groups[0].scheduled if self.groups else None
 
     @property
     def framework(self) -> bool:

@@ -152,10 +152,16 @@ def use_durable(ask: Ask) -> None:
 
 def use_app(ask: Ask) -> None:
     job = JobSpec("", (replace(NOWHERE, work=Python("a:f", deployed="shop/f")),), is_call=True)
-    version = AppVersion("a" * 12, GroupSpec("code", Python("")), {"f": AppFunction("a:f", job)})
+    master = replace(NOWHERE, name="master", work=Python("a:w", durable=True, deployed="shop/w"))
+    workflow = JobSpec("", (replace(master, items=items_encode([{}])),), open=True)
+    functions = {"f": AppFunction("a:f", job), "w": AppFunction("a:w", workflow)}
+    version = AppVersion("a" * 12, GroupSpec("code", Python("")), functions)
     ask(api.DeployApp("shop", version, token()[0]))
     ask(api.StartCall("shop/f", api.JsonArguments(b"[[], {}]"), "call", *token()))
     ask(api.GetArguments("call"))
+    ask(api.StartCall("shop/w", api.JsonArguments(b"[[], {}]"), "run", *token()))
+    for request in (api.UpgradeJob("run", token()[0]), api.CancelJob("run"), api.DeleteJob("run")):
+        ask(request)
     ask(api.DeployApp("shop", replace(version, id="b" * 12), token()[0], ask(api.GetApp("shop")).revision))
     ask(api.RollbackApp("shop", version.id, token()[0], ask(api.GetApp("shop")).revision))
     for request in (
@@ -199,8 +205,9 @@ def use_long_running_job(ask: Ask) -> None:
 def use_schedule(ask: Ask) -> None:
     ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", token()[0]))
     run = ask(api.TriggerSchedule("s", *token())).id
+    ask(api.StartBackfill("s", "2020-01-01", "2024-12-31", token()[0]))
     ask(api.ListSchedules())
-    for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
+    for kind in (api.StopBackfill, api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
         ask(kind("s"))
     ask(api.CancelJob(run))
     ask(api.DeleteJob(run))

@@ -17,11 +17,13 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
+from tiflow.master.api.repairs import check_spec
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.archiving.prune import archive_of, prunable
 from tiflow.sched.apply.archiving.unarchive import unarchive_commands
 from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.repairs import plan_digest, plan_retry, plan_upgrade
 from tiflow.sched.plan.duties import due, due_timers
 from tiflow.sched.plan.planner import plan
 from tiflow.sched.query.invariants import check
@@ -83,7 +85,9 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
+    StartBackfill,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     SuspendJob,
@@ -93,6 +97,7 @@ from tiflow.sched.state.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    UpgradeJob,
     UseToken,
     WakeJobs,
     WriteCheckpoints,
@@ -138,6 +143,7 @@ from tiflow.spec.model import (
     Program,
     Python,
     RetryPolicy,
+    ScheduledTime,
     Selector,
     Ulimits,
 )
@@ -157,6 +163,7 @@ from tiflow.spec.steps import (
     START,
     Need,
     Outcome,
+    Renewal,
     StepSpec,
 )
 
@@ -192,7 +199,7 @@ def test_the_log_uses_every_command_and_every_field() -> None:
 
     unused = all_fields(AnyCommand) - found
     # UnarchiveJob only copies records of the state, whose fields the snapshot covers
-    copied = (*STORED, FollowUp, TaskStep)
+    copied = (*STORED, FollowUp, Renewal, TaskStep)
     assert sorted(f"{kind.__name__}.{name}" for kind, name in unused if kind not in copied) == []
 
 
@@ -428,11 +435,20 @@ class Recorder:
         spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
         put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", now_ms, paused=True)
         items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
-        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",))
+        trigger = TriggerSchedule("rare", "rare-now", "now", now_ms, items, distinct=("a",), local_time="2026-11-25")
         self.propose(put, trigger, PauseSchedule("rare", False, now_ms))
         uid = state.schedules["rare"].uid
         self.propose(FireSchedule("rare", uid, now_ms, now_ms, "rare-1", now_ms + 1, items))
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
+        self.propose(StartBackfill("rare", uid, "backfill", ((10, 40),), 3, 2, True))
+        past = FireSchedule("rare", uid, 10, 10, "rare-10", 20, items, local_time="1970", backfill=state.revision)
+        self.propose(past, CancelJob("rare-10"), replace(past, at_ms=20, next_at_ms=30, failure="cannot be read"))
+        self.propose(StopBackfill("rare"))
+        copy = GroupSpec("a", work, scheduled=ScheduledTime("1970", "UTC", "rare-10", 10, 20))
+        self.propose(PutSchedule("stuck", JobSpec("", (copy,)), "@daily", "UTC", "stuck", "skip", "skip", now_ms))
+        late = FireSchedule("stuck", state.revision, now_ms, now_ms, "stuck-2", now_ms + 86_400_000)
+        self.propose(TriggerSchedule("stuck", "stuck-1", "stuck", now_ms), late)
+        self.propose(CancelJob("stuck-1"), DeleteSchedule("stuck"))
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
         self.propose(*(RegisterExecutor("uid-9", at, "e9", "h9:1", 1, location=at, key_id="key") for at in "ab"))
@@ -765,6 +781,41 @@ class Recorder:
         self.propose(RetryTasks("durable", "again"), *cancels)
         assert not any(state.jobs[id].closed for id in ("durable", "child"))
         self.loop_and_cancel(replace(spec, id="loop"), on)
+        self.repair(replace(spec, id="repaired"), on)
+
+    def repair(self, spec: JobSpec, on: tuple[str, int]) -> None:
+        """A workflow is checked and upgraded while a call waits, and is retried from its first step."""
+        state = self.machine.state
+        master = replace(spec.groups[0], work=Python("m:f", durable=True, deployed="flows/f"))
+        spec = replace(spec, groups=(master,))
+
+        def deploy(letter: str) -> None:
+            functions = {"f": AppFunction("m:f", replace(spec, id=""))}
+            version = AppVersion(letter * 12, GroupSpec("code", Python("", (".",))), functions)
+            known = state.apps.get("flows")
+            self.propose(DeployApp("flows", version, letter, known.current.revision if known else 0))
+
+        def run(job: JobSpec, *records: RecordSteps) -> None:
+            self.propose(SubmitJob(job, job.id, self.now_ms))
+            own = state.next_placement
+            self.propose(PlaceTasks((Place(state.jobs[job.id].uid, "master", 0, 1, 1, *on),)))
+            self.propose(*(replace(record, placement=own) for record in records))
+            self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "released"),)))
+
+        deploy("a")
+        first = RecordSteps(0, begin=(StepSpec(1, CALL, "f", generation=1),), outcome=Outcome(b"value"))
+        run(spec, first, RecordSteps(0, begin=(StepSpec(2, CALL, "g"),), group=replace(master, name="g-2")))
+        deploy("b")
+        plan = plan_upgrade(state, job := state.jobs[spec.id])
+        verdict = RecordSteps(0, begin=(StepSpec(1, END),), outcome=Outcome(b"\x80"))
+        run(check_spec(state, plan[0]._replace(from_step=2)), verdict)
+        self.propose(UpgradeJob(job.id, "upgrade", job.uid, plan_digest(state, plan), "ada"))
+        self.propose(CancelJob(job.id, force=True))
+        self.propose(RetryTasks(job.id, "same", same_version=True), CancelJob(job.id, force=True))
+        deploy("c")
+        retry = RetryTasks(job.id, "retry", from_step=1)
+        self.propose(replace(retry, checked=plan_digest(state, plan_retry(state, state.jobs[job.id], retry))))
+        assert (state.jobs[job.id].version, len(state.jobs[job.id].renewals)) == ("c" * 12, 1)
 
     def loop_and_cancel(self, spec: JobSpec, on: tuple[str, int]) -> None:
         """A workflow starts a job, cancels a future, continues as new, and is canceled twice."""

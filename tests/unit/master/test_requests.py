@@ -66,6 +66,7 @@ WRITES = {
     "ResumeJob",
     "ResumeSchedule",
     "RetryJob",
+    "UpgradeJob",
     "SendSignal",
     "SetProject",
     "StartCall",
@@ -74,6 +75,8 @@ WRITES = {
     "UpdateJob",
     "StopWorkers",
     "SubmitJob",
+    "StartBackfill",
+    "StopBackfill",
     "TriggerSchedule",
     "UndrainExecutor",
 }

@@ -124,7 +124,7 @@ def test_a_workflow_keeps_the_version_of_its_start_until_it_is_retried():
     rebind(cluster)
     assert version_of(current(cluster, "flow").spec) == started_in
 
-    cluster.apply(CancelJob("flow", job.uid))
+    cluster.apply(CancelJob("flow", job.uid, force=True))
     cluster.event(placement, "canceled")
     cluster.apply(RetryTasks("flow", "retry", job.uid))
     assert version_of(current(cluster, "flow").spec) == newest

@@ -50,12 +50,14 @@ from tiflow.sched.state.commands import (
     SetLimit,
     SetProject,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    UpgradeJob,
     WriteCheckpoints,
 )
 from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
@@ -167,6 +169,7 @@ _ENDING = {
     RevokeCertificates,
     RevokeToken,
     SetHold,  # to move the cluster to larger disks
+    StopBackfill,
     StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }
@@ -433,6 +436,7 @@ _CHECKS: dict[type, Callable[[Tables, Any], Any]] = {
     RegisterExecutor: _register_executor,
     RestoreJob: _restore_job,
     RetryTasks: _check_fields,
+    UpgradeJob: _check_fields,
     SetLimit: _set_limit,
     SetProject: _check_fields,
     StartWorkers: _start_workers,

@@ -54,6 +54,7 @@ from tiflow.sched.apply.limits import set_limit, sweep_limits
 from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.apply.pools import add_group, append_calls, cancel_tasks, close_groups
 from tiflow.sched.apply.projects import delete_project, set_project
+from tiflow.sched.apply.repairs import upgrade_job
 from tiflow.sched.apply.rerun_job import retry_tasks
 from tiflow.sched.apply.schedules import (
     delete_schedule,
@@ -61,6 +62,8 @@ from tiflow.sched.apply.schedules import (
     pause_schedule,
     put_schedule,
     rewind_schedule,
+    start_backfill,
+    stop_backfill,
     trigger_schedule,
 )
 from tiflow.sched.apply.settle import settle
@@ -120,7 +123,9 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimit,
     SetProject,
+    StartBackfill,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     SuspendJob,
@@ -130,6 +135,7 @@ from tiflow.sched.state.commands import (
     UnarchiveJob,
     UndrainExecutor,
     UpdateJob,
+    UpgradeJob,
     UseToken,
     WakeJobs,
     WriteCheckpoints,
@@ -301,6 +307,8 @@ HANDLERS: dict[type, Handler] = {
     FireSchedule: fire_schedule,
     PauseSchedule: pause_schedule,
     TriggerSchedule: trigger_schedule,
+    StartBackfill: start_backfill,
+    StopBackfill: stop_backfill,
     DeployApp: deploy_app,
     DeleteApp: delete_app,
     DrainExecutor: drain_executor,
@@ -334,6 +342,7 @@ HANDLERS: dict[type, Handler] = {
     StopWorkers: stop_workers,
     AskOnce: ask_once,
     RetryTasks: retry_tasks,
+    UpgradeJob: upgrade_job,
     UpdateJob: update_job,
     RebindJobs: rebind_jobs,
     RewindSchedule: rewind_schedule,

@@ -7,6 +7,8 @@ from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
+from tiflow.sched.apply.repairs import end_check
+from tiflow.sched.apply.schedules import end_run
 from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
@@ -34,6 +36,7 @@ def _settle_job(draft: Draft, uid: int) -> None:
     if job.spec.durable and not job.closed:
         stop_steps(draft, job)
         job = begin_round(draft, job)
+        job = end_check(draft, job)
     failed = _failed(draft, job) if job.spec.max_failures else 0
     if failed and failed >= job.spec.max_failures and not job.closed:
         tasks = "1 task" if failed == 1 else f"{failed} tasks"
@@ -60,6 +63,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
             draft.groups[uid, groups[0].name] = replace(groups[0], holds=())
         if job.parent:
             end_in_parent(draft, job)
+        if job.spec.scheduled:
+            end_run(draft, job)
         if job.spec.on_failure or job.spec.on_success:
             draft.jobs[job.id] = follow_job(draft, job)
 

@@ -3,54 +3,30 @@
 Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
 its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again. So
 is the step of a child that was deleted or has expired: it starts from its beginning, with the same keys.
+A retry from a step also deletes that step and all later ones.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.apply.calls import for_retry
-from tiflow.sched.apply.jobs import check_may_run_again, with_deadlines
+from tiflow.sched.apply.jobs import with_deadlines
 from tiflow.sched.apply.pools import drop_groups
-from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
-from tiflow.sched.state.model import Ended, Job, Retry
+from tiflow.sched.state.model import Ended, Group, Job, Retry
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import CANCELED, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Step
-
-
-def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
-    """Continue a job. Return it."""
-    state = draft.state
-    if command.group or command.tasks:
-        raise FailedPrecondition(f"job {job.id} can only continue as a whole; name no group and no tasks")
-    if job.parent:
-        parent = state.job_of(job.parent[0])
-        raise FailedPrecondition(
-            f"job {job.id} is a step of {f'job {parent.id}' if parent else 'another'}; retry that"
-        )
-    if job.done:
-        raise FailedPrecondition(f"job {job.id} has finished; submit it again")
-    if undone := cleanup_step(state, job.uid):
-        raise FailedPrecondition(
-            f"job {job.id} was canceled, and has begun to undo its work at step {undone.spec.number} "
-            f"({undone.spec.line}); start a new job"
-        )
-    check_may_run_again(state, job)
-    continue_with_children(draft, job, command.token)
-    return draft.jobs[job.id]
+from tiflow.spec.steps import CALL, CANCELED, END, FUTURE_CANCELED, JOB_CANCELED, Outcome, Renewal, Step
 
 
 def continue_with_children(draft: Draft, job: Job, token: str) -> None:
     jobs = [job]
     for one in jobs:  # it grows
-        if not one.ended_at_ms:
-            raise FailedPrecondition(f"job {one.id} has not ended; retry job {job.id} when it has")
-        jobs += _continue(draft, one, token)
+        jobs += continued_children(draft.state, one)
+        continue_job(draft, one, token)
 
 
 def cleanup_step(state: Tables, uid: int) -> Step | None:
@@ -59,7 +35,20 @@ def cleanup_step(state: Tables, uid: int) -> Step | None:
     return next((step for step in steps if step.spec.is_cleanup and step.spec.kind not in (CANCELED, END)), None)
 
 
-def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
+def continued_children(state: Tables, job: Job, from_step: int = 0) -> Iterator[Job]:
+    """Yield the children that a retry continues. Raises FailedPrecondition if the job has not ended."""
+    if not job.ended_at_ms:
+        raise FailedPrecondition(f"job {job.id} has not ended; retry when it has")
+    for step in repeated_steps(state, job.uid):
+        child = state.job_of(step.child_uid)
+        if child is None or 0 < from_step <= step.spec.number:
+            continue
+        has_undone = child.ended_at_ms and cleanup_step(state, child.uid)
+        if (child.closed or child.cancel_order) and not has_undone:
+            yield child
+
+
+def repeated_steps(state: Tables, uid: int, from_step: int = 0) -> Iterator[Step]:
     """Yield the steps of a job that a retry repeats."""
     steps = state.steps.of(uid)
     last = steps.end
@@ -73,6 +62,9 @@ def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
     )
     newest = max(others, default=0) if has_raised or last is None else math.inf
     for number, step in steps.steps.items():
+        if 0 < from_step <= number and not step.spec.begins_round:  # that step has the arguments
+            yield step
+            continue
         if step.outcome == FUTURE_CANCELED and step is not last:
             continue
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
@@ -87,15 +79,40 @@ def repeated_steps(state: Tables, uid: int) -> Iterator[Step]:
             yield step
 
 
-def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
-    """Return the children that must continue, too."""
-    state, uid, children = draft.state, job.uid, []
+def renewed_keys(state: Tables, uid: int, from_step: int) -> list[Renewal]:
+    """Return the steps that get new keys in a retry from this step: calls that have succeeded, and jobs."""
+    renewed = []
+    for number, step in state.steps.of(uid).steps.items():
+        has_succeeded = step.spec.kind == CALL and step.outcome and not step.outcome.error
+        if 0 < from_step <= number and (has_succeeded or step.child_id):
+            renewed.append((step.spec.series, step.spec.ordinal))
+    ranges: list[Renewal] = []
+    for series, ordinal in sorted(renewed):
+        if ranges and (ranges[-1].series, ranges[-1].stop) == (series, ordinal):
+            ranges[-1] = replace(ranges[-1], stop=ordinal + 1)
+        else:
+            ranges.append(Renewal(series, ordinal, ordinal + 1))
+    return ranges
+
+
+def drop_calls(draft: Draft, job: Job, groups: Iterable[Group], steps: Iterable[Step]) -> Job:
+    """Drop closed groups, so that their steps can begin again with higher attempts. Return the job, undrafted."""
+    attempts = [group.attempts for group in draft.state.groups_of(job)]
+    attempt = max(job.removed_attempt, *attempts, *(step.attempt for step in steps))
+    job = drop_groups(draft, job, tuple(group.name for group in groups))
+    job = replace(job, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
+    return replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt)
+
+
+def continue_job(draft: Draft, job: Job, token: str, from_step: int = 0) -> None:
+    """Continue one job. The caller does the same for its `continued_children`."""
+    state, uid = draft.state, job.uid
     gone: list[str] = []
     groups = state.groups_of(job)
-    attempt = max(job.removed_attempt, *(group.attempts for group in groups))
-    for step in repeated_steps(state, uid):
-        attempt = max(attempt, step.attempt)
-        if not step.child_uid:
+    repeated = list(repeated_steps(state, uid, from_step))
+    job = drop_calls(draft, job, groups[1:], repeated)
+    for step in repeated:
+        if not step.child_uid or 0 < from_step <= step.spec.number:
             draft.job_steps[uid, step.spec.number] = None
         elif (child := state.job_of(step.child_uid)) is None:
             draft.job_steps[uid, step.spec.number] = None
@@ -105,8 +122,6 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
             draft.write_step(uid, replace(step, outcome=outcome, order=draft.next_order(uid)))
         else:
             draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))
-            if child.closed or child.cancel_order:
-                children.append(child)
     for number, _ in state.results.of_group(uid, MASTER_GROUP):
         draft.results[uid, number] = None
     draft.ended[uid, MASTER_GROUP, 0] = Ended()
@@ -114,14 +129,12 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     master = replace(master, crash=None)
     draft.groups[uid, MASTER_GROUP] = master
     if master.cursor:
-        draft.retries[uid, MASTER_GROUP, 0] = Retry(0, attempt + 1, state.now_ms, stop=1)
-    job = drop_groups(draft, job, tuple(group.name for group in groups[1:]))
+        draft.retries[uid, MASTER_GROUP, 0] = Retry(0, job.removed_attempt + 1, state.now_ms, stop=1)
     job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0, follow_up=None)
-    job = replace(job, cancel_order=0, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
-    job = replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt, retry_token=token)
-    draft.jobs[job.id] = with_deadlines(for_retry(draft, job), state.now_ms)
-    draft.add_event(uid, JobEvent("retried"))
+    job = replace(job, retry_token=token, renewals=(*job.renewals, *renewed_keys(state, uid, from_step)))
+    job = replace(job, cancel_order=0)
+    draft.jobs[job.id] = with_deadlines(job, state.now_ms)
+    draft.add_event(uid, JobEvent("retried", f"from step {from_step}" if from_step else ""))
     if gone:
         warning = f"children that were deleted or have expired begin again, with the same keys: {', '.join(gone)}"
         draft.add_event(uid, JobEvent("warning", warning[: state.bounds.error_chars_max]))
-    return children

@@ -362,7 +362,7 @@ def begin_round(draft: Draft, job: Job) -> Job:
     _wake(draft, replace(master, continues=0, crash=None))
     job = drop_groups(draft, job, tuple(group.name for group in groups[1:]))
     attempt = max(job.removed_attempt, *(group.attempts for group in groups))  # the names of groups repeat
-    draft.jobs[job.id] = replace(job, removed_attempt=attempt)
+    draft.jobs[job.id] = replace(job, removed_attempt=attempt, renewals=())
     return draft.jobs[job.id]
 
 

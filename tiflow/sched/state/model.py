@@ -24,7 +24,7 @@ from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
-from tiflow.spec.steps import Crash, Need
+from tiflow.spec.steps import Crash, Need, Renewal
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -149,7 +149,7 @@ class Job(Record, frozen=True):
     done: bool = False  #: whether the job master of a framework job has succeeded; workers that still run are stopped
     asked_attempt: int = 0  #: the attempt of the job master that `settled` refers to
     settled: int = 0  #: requests of the job master with a lower number were answered; repeats of them are ignored
-    retry_token: str = ""  #: token of the newest RetryTasks
+    retry_token: str = ""  #: token of the newest RetryTasks or UpgradeJob
     failed_before: int = 0  #: failed tasks that this RetryTasks did not retry; not counted for `max_failures`
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
     #: uid of the job with whose checkpoints this one starts; 0: none
@@ -167,7 +167,8 @@ class Job(Record, frozen=True):
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
     start_at_ms: Millis = 0  #: wall clock; the end of its delay. 0: it had none
-    version: str = ""  #: of a call by name: the version of the app in the newest placement
+    version: str = ""  #: of a call by name: the version of the app in the newest placement or repair
+    renewals: tuple[Renewal, ...] = ()  #: of a workflow: the steps to which its retries have given new keys
     #: of a workflow that was canceled without force: the first `Step.order` after that. The job is not closed until
     #: its function has cleaned up, or `deadline_at_ms` has ended its grace period
     cancel_order: int = 0
@@ -412,6 +413,26 @@ class ArchivedJob(Record, frozen=True):
     expired: bool = False  #: whether the job has left the masters; the metadata database may still have it
 
 
+class Backfill(Record, frozen=True):
+    """Starts the runs for past times of a schedule, oldest first. It stays as a report until the next backfill.
+
+    Each period of `pending` begins with a time of the schedule. The command that starts the run for the first time
+    also moves the start of that period to the following time, so no time runs twice, whoever the leader is.
+    """
+
+    uid: int  #: revision of its StartBackfill
+    token: str
+    pending: tuple[tuple[Millis, Millis], ...]  #: sorted periods [start, stop) whose times still need their run
+    until_ms: Millis  #: end of the requested times; later ones are regular times that were postponed
+    total: int  #: number of its times
+    concurrency: int
+    skips_succeeded: bool  #: whether a time is left out if it has succeeded since the request
+    started: int = 0
+    is_stopped: bool = False
+    error: str = ""  #: why the next run could not start, or why a deploy has stopped the backfill
+    retry_at_ms: Millis = 0  #: log time of the next try after an error
+
+
 class Schedule(Record, frozen=True):
     """A job that is started periodically. Its times are wall clock times that the leader computed: the state machine
     does not interpret cron lines or time zones."""
@@ -438,6 +459,10 @@ class Schedule(Record, frozen=True):
     archived_runs: tuple[ArchivedJob, ...] = ()  #: those of `runs` that were archived
     follow_up: FollowUp | None = None  #: the newest one for a run that could not start
     app: str = ""  #: key of the app that declares it; only a deploy of that app can change or delete it
+    backfill: Backfill | None = None
+    #: sorted periods (start, stop, state): whether the last runs for their times have "succeeded" or "failed". This
+    #: outlives the runs. When there are too many periods, the oldest become one with the state "unknown"
+    history: tuple[tuple[Millis, Millis, str], ...] = ()
 
     @property
     def note(self) -> str:
@@ -448,6 +473,15 @@ class Schedule(Record, frozen=True):
     def is_blocked(self) -> bool:
         """Whether the schedule is active, but could not start its last run."""
         return not self.paused and self.outcome is not None and self.outcome.is_blocked
+
+    @property
+    def problem(self) -> str:
+        """Why the schedule or its backfill cannot start runs; "" if nothing needs attention."""
+        if self.is_blocked:
+            return self.note
+        if self.backfill and self.backfill.pending and self.backfill.error:
+            return f"backfill: {self.backfill.error}"
+        return ""
 
 
 class Release(Record, frozen=True):

@@ -1,0 +1,147 @@
+"""Replays a run of a cluster against the code of this process, with the check that `tiflow job upgrade` makes."""
+
+import pickle
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Never
+
+from msgspec import Struct, convert, msgpack
+
+from tiflow.client.job import Job
+from tiflow.python.encoding import ARGUMENTS, JSON, POSITION_BYTES, json_text_of
+from tiflow.python.handlers import stack_has_handlers
+from tiflow.python.pickling import packing, script
+from tiflow.python.runner import Function, callable_of
+from tiflow.python.running import Attempt, Leaving
+from tiflow.python.signatures import from_json
+from tiflow.python.workflows import Arguments
+from tiflow.replay.check import CheckLedger
+from tiflow.replay.entry import check_job
+from tiflow.rpc import api
+from tiflow.spec import names
+from tiflow.spec.model import MASTER_GROUP, Blob, GroupSpec, Python
+from tiflow.spec.steps import END, JOB_CANCELED, RunInput, Step, Verdict
+from tiflow.testing.eager_calls import as_attempt, attempt_variables
+from tiflow.testing.eager_stack import Stack
+from tiflow.testing.eager_steps import MemoryStore
+
+
+class _Recording(Struct):
+    id: str
+    input: RunInput
+    steps: list[Step]
+    blobs: dict[str, bytes]  #: by their SHA-256
+
+
+class _RecordedStore(MemoryStore):
+    def __init__(self, recording: _Recording) -> None:
+        self._blobs = {Blob(digest, len(data)): data for digest, data in recording.blobs.items()}
+
+
+class _LocalProcess:
+    """The `running.Process` of a check."""
+
+    stopped = unwinds = is_leaving = False
+    stack: Stack
+
+    def __init__(self) -> None:
+        self.verdicts: list[Verdict] = []  #: the first one counts
+
+    def ask(self, request: bytes) -> Never:
+        raise AssertionError("a check has no leader")
+
+    def mark_step(self, number: int) -> None:
+        """No step runs."""
+
+    def is_success(self, error: SystemExit) -> bool:
+        return not error.code
+
+    def retire(self) -> None:
+        """The process belongs to the test."""
+
+    def leave(self, error: str = "") -> Never:
+        self.verdicts.append(Verdict(error=error))
+        self.is_leaving = True
+        if stack_has_handlers():
+            self.stack.pause()  # for good
+        raise Leaving
+
+
+def record(job: Job[Any]) -> bytes:
+    """Return the arguments and the recorded steps of a workflow, so that `replay` can use them without a cluster.
+
+    Raises:
+        FailedPrecondition: The job is not a workflow, or its steps have expired.
+        PermissionDenied: The caller does not have the role submitter.
+    """
+    client = job._client
+    page = client._masters.call(api.ListSteps(job.id, job.uid, with_input=True))
+    input, steps = page.input, list(page.steps)
+    assert input is not None
+    while page.next:
+        page = client._masters.call(api.ListSteps(job.id, job.uid, page.next))
+        steps += page.steps
+    project = job.info().project
+    store = client._new_upload(project).blobs
+    values = (*input.blobs, *(step.outcome.data for step in steps if step.outcome))
+    blobs = {one.sha256: bytes(store.read(project, one)) for one in values if isinstance(one, Blob)}
+    return msgpack.encode(_Recording(names.bare(job.id), input, steps, blobs))
+
+
+def replay(workflow: Function, run: Job[Any] | bytes) -> None:
+    """Check that a workflow takes the steps that a run has recorded. No task runs, and the run does not change.
+
+    A canceled run is replayed up to its cancellation. The steps of children are not compared; replay each child with
+    its own workflow. A run contains pickles, so only replay runs that you trust.
+
+    Example::
+
+        tiflow.testing.replay(order, client.job("order-42"))
+
+    Args:
+        workflow: The new code.
+        run: A job in any state, or what `record` has returned for it.
+
+    Raises:
+        AssertionError: The workflow takes another step, and the message names both lines. Or the workflow raises an
+            exception that the run has not raised.
+    """
+    if isinstance(run, Job):
+        run = record(run)
+    recording = msgpack.decode(run, type=_Recording)
+    function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
+    item = _arguments(function, msgpack.decode(recording.input.items)[0], store)
+    attempt = Attempt(GroupSpec(MASTER_GROUP, Python("", durable=True)), 1, 0, key, 0)
+    steps = [step for step in recording.steps if not step.spec.is_cleanup and step.outcome != JOB_CANCELED]
+    process = _LocalProcess()
+
+    def check() -> None:
+        with suppress(Leaving):
+            check_job(process, attempt, function, item, store, CheckLedger(process, steps, process.verdicts.append))
+
+    process.stack = Stack(lambda: as_attempt(attempt_variables(recording.id, key, 0, 1), attempt.spec, check))
+    process.stack.run()
+    verdict = process.verdicts[0]
+    if verdict.difference:
+        raise AssertionError(f"{workflow.__name__} does not fit job {recording.id}: {verdict.difference}")
+    errors = [step.outcome.error for step in recording.steps if step.spec.kind == END and step.outcome]
+    if verdict.error and verdict.error not in errors:
+        raise AssertionError(f"{workflow.__name__} fails after the steps of job {recording.id}: {verdict.error}")
+
+
+def _arguments(function: Callable[..., Any], item: Any, store: MemoryStore) -> Arguments:
+    """A call by name has its arguments in one of the encodings of tasks."""
+    if not isinstance(item, msgpack.Ext):
+        return convert(item, Arguments)
+    pickled = bytes(item.data[POSITION_BYTES:])
+    if item.code == JSON:
+        args, kwargs = from_json(function, store.read(json_text_of(item)))
+    elif item.code == ARGUMENTS:
+        args, kwargs = msgpack.decode(item.data)
+    elif pickled.startswith(packing.PACKED):
+        package = packing.decode(pickled, store.read)
+        buffers = [bytearray(store.read(blob)) for blob in package.buffers]
+        args, kwargs = script.Loader().load(packing.content(package, store.read), buffers, package.skipped)
+    else:
+        args, kwargs = pickle.loads(pickled)
+    return Arguments(list(args), kwargs)
