@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, signal, sleep, workflow
+    from tiflow.sdk.workflow import Workflow, now, signal, sleep, uuid, workflow
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
 
@@ -60,10 +60,12 @@ __all__ = [
     "current",
     "gather",
     "load_job",
+    "now",
     "put",
     "signal",
     "sleep",
     "task",
+    "uuid",
     "wait",
     "workflow",
 ]
@@ -87,10 +89,12 @@ _MODULES = {
     "current": "tiflow.sdk.current",
     "gather": "tiflow.sdk.waiting",
     "load_job": "tiflow.spec.job_file",
+    "now": "tiflow.sdk.workflow",
     "put": "tiflow.client.connect",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",
     "task": "tiflow.sdk.task",
+    "uuid": "tiflow.sdk.workflow",
     "wait": "tiflow.sdk.waiting",
     "workflow": "tiflow.sdk.workflow",
 }

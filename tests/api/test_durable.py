@@ -394,10 +394,10 @@ def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):
     assert client.job(job.info().follow_up.id).result() == "ops"
 
 
-def test_what_a_step_changes_in_its_closure_is_not_compared():
-    def job():
-        calls, misses, cache = 0, 0, {}
+def test_what_a_step_changes_in_a_closure_from_outside_is_not_compared():
+    calls, misses, cache = 0, 0, {}
 
+    def job():
         def count_miss():
             nonlocal misses
             misses += 1

@@ -28,7 +28,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, JobSpec
 from tiflow.spec.parse import master_work
-from tiflow.spec.steps import check_signal_name
+from tiflow.spec.steps import check_signal_name, signal_token
 from tiflow.spec.update import master_of
 from tiflow.views.attempts import JobDetails, JobHistory
 from tiflow.views.records import CheckpointInfo, Ended, JobChange, JobEvent, JobInfo, MemberReply, TaskInfo
@@ -449,14 +449,17 @@ class Job(HasFuture[R_co]):
         with ship.shipped(spec, self._client._new_upload(spec.project)) as spec:
             return self._client._masters.call(api.UpdateJob(spec, self.uid))
 
-    def signal(self, name: str, value: object = None) -> None:
+    def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """Send a value to the workflow, which gets it once from `tiflow.signal(name)`, now or later.
 
-        When this returns, the signal is replicated.
+        When this returns, the signal is replicated. If the job ends without receiving it, `JobInfo.warnings` and the
+        history of the job say so, and `result` logs the warning.
 
         Args:
             name: Name of the signal.
             value: Any value of up to 64 KiB that can be pickled.
+            key: An idempotency key. If the job has already accepted a signal with this name and key, the call
+                succeeds and has no effect, even after the job has ended.
 
         Raises:
             FailedPrecondition: The job is not a workflow, or has ended.
@@ -469,7 +472,8 @@ class Job(HasFuture[R_co]):
             raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
         if len(data) > INLINE_BYTES_MAX:
             raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
-        self._client._masters.call(api.SendSignal(self.id, name, data, ids.new_uid(self._client._rng), self.uid))
+        token = ids.new_uid(self._client._rng) if key is None else signal_token(name, key)
+        self._client._masters.call(api.SendSignal(self.id, name, data, token, self.uid))
 
     def ask(self, path: str, *, post: object = None) -> MemberReply:
         """Send a GET or POST request to a member of the long-running job, and return its answer.

@@ -1,5 +1,6 @@
 """The results of a job, as `Job.result` and `Job.results` return them: one for each task, read on demand."""
 
+import logging
 import time
 import weakref
 from collections import OrderedDict
@@ -283,6 +284,9 @@ class JobReader:
             return False
         if not update.job.ended:
             check_may_block()
+        for warning in update.job.warnings:
+            if warning not in self._job.warnings:
+                logging.getLogger(__name__).warning("warning: job %s: %s", self._id, warning)
         self._note_groups(update.job)
         for outcome in self._reader.read(update):
             if update.job.durable and outcome.group != MASTER_GROUP:

@@ -9,12 +9,14 @@ import inspect
 import os
 import pkgutil
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
+from weakref import WeakSet
 
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -288,12 +290,19 @@ class Runner(Protocol):
     def sleep(self, duration_ms: int) -> None:
         """Wait for a duration."""
 
+    def now_ms(self) -> Millis:
+        """Return the time, which is the same in each replay."""
+
     def signal(self, name: str) -> Any:
         """Return a `Future` for the next signal with this name."""
 
 
 #: the replay, while the function of a workflow runs and none of its steps does
 workflow_runner: ContextVar[Runner | None] = ContextVar("workflow_runner", default=None)
+#: the same for a workflow that was called as a plain function, and so has no replay
+in_plain_workflow: ContextVar[bool] = ContextVar("in_plain_workflow", default=False)
+#: the threads that the function of a workflow has started. They belong to no step, even while a step runs
+workflow_threads: WeakSet[threading.Thread] = WeakSet()
 
 
 #: whether this thread works for a coroutine, and so must choose the connection that the coroutine would choose
@@ -318,12 +327,27 @@ def replay_runner() -> Runner | None:
     """Return the replay if the caller is the function of a workflow. Raises RuntimeError in a thread that the
     function has started, whose calls would not be recorded."""
     runner = workflow_runner.get()
-    if runner is None and (attempt := running.current()) is not None and not attempt.step:
+    if runner is not None:
+        return runner
+    attempt = running.current()
+    if attempt is not None and (not attempt.step or threading.current_thread() in workflow_threads):
         raise RuntimeError(ONLY_OWN_THREAD)
-    return runner
+    return None
+
+
+def running_loop() -> object:
+    """Return the event loop that runs the caller, or None."""
+    try:
+        return sys.modules["asyncio"].get_running_loop()
+    except (KeyError, AttributeError, RuntimeError):  # asyncio is not imported yet, or runs no loop
+        return None
 
 
 ONLY_OWN_THREAD = "only the thread of a workflow can take steps; use `submit` to run them in parallel"
+NO_EVENT_LOOP = (
+    "a workflow cannot take steps in an event loop, because their order would vary; call async tasks without "
+    "`await`, and use `submit` to run them in parallel"
+)
 
 
 def wait_ms(duration: Any, key: str) -> Millis:

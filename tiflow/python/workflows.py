@@ -31,7 +31,8 @@ class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
-    pickled: Data = b""  #: instead of these: (args, kwargs)
+    #: instead of these: (args, kwargs). A step also has `owned` of its `ChangeCheck`, or None if it was submitted
+    pickled: Data = b""
     step: int = 0  #: its number; 0: this is the function of the job
     path: str = ""  #: see `StepSpec.path`
     inputs: int = 0  #: how many of the first steps that it needs are among its arguments

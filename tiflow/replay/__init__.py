@@ -9,6 +9,9 @@ outcome of each step, so the steps that have ended return at once.
     ledger     the recorded steps, the requests to the leader, and the check that a replay takes the same steps
     callers    the lines of steps, and the check that the function has left no state for the next replay
     perform    one attempt of a step
-    data       the store for large values, and the digests by which a replay compares arguments
+    data       the store for large values
+    digests    the canonical encoding by which a replay compares arguments
+    closures   the values that a step gets besides its arguments
+    plain_calls  the check that a step changes nothing that a replay would lose, also outside the cluster
     specs      the groups of steps and the jobs of children, which inherit the code and settings of the workflow
 """

@@ -36,6 +36,10 @@ class Callers:
             frame = frame.f_back
         return line.encode("utf-8", "backslashreplace").decode()[-NAME_CHARS_MAX:]
 
+    def shared_variables(self) -> list[str]:
+        """Return the local variables of the functions that their inner functions can use."""
+        return [name for code, _, _ in self._watched.values() for name in code.co_cellvars]
+
     def have_left_state(self) -> bool:
         """Whether one of the functions has a cache, or names a global that has changed since its first step."""
         return any(

@@ -63,7 +63,7 @@ def run_job(process: Process, attempt: Attempt, function: Callable[..., Any], it
             replay.finish_calls()
             replay.record_end(lambda: store.failure(raised))
             raise CallFailed(raised, final=True) from None
-        if item.is_child:  # its parent takes the outcome from this step
+        if item.is_child or replay.unclaimed_signals():  # a parent takes the outcome from this step
             replay.record_end(lambda: store.success(result))
         return result
     except running.Leaving as leaving:

@@ -152,6 +152,10 @@ class Waiter:
             self._free[future.name].remove(number)
             self.signals.discard(future)
 
+    def unclaimed(self) -> list[int]:
+        """Return the signal steps that no future has taken."""
+        return sorted(number for numbers in self._free.values() for number in numbers)
+
     def wait_for_all(self, numbers: Sequence[int]) -> None:
         ledger = self._ledger
         ledger.check_caller()

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import msgpack
 
 from tiflow.base.decoders import decoder
-from tiflow.python.runner import ONLY_OWN_THREAD
+from tiflow.python.runner import NO_EVENT_LOOP, ONLY_OWN_THREAD, running_loop
 from tiflow.python.running import Process
 from tiflow.replay.callers import Callers
 from tiflow.spec.model import Millis
@@ -32,8 +32,9 @@ from tiflow.spec.steps import (
 )
 
 _RULE = (
-    "a workflow must take the same steps each time; move clocks, random numbers, files and the network into tasks, "
-    "and keep the values of steps in local variables, not in caches or globals"
+    "a workflow must take the same steps each time; use tiflow.now() and tiflow.uuid(), sort sets, move random "
+    "numbers, files and the network into tasks, and keep the values of steps in local variables, not in caches "
+    "or globals"
 )
 
 _has_replayed = False
@@ -79,6 +80,7 @@ class Ledger:
         self.callers = Callers()
         self.is_active = True  #: whether the function runs, and none of its steps
         self._caller = os.getpid(), threading.get_ident()
+        self._loop = running_loop()
         self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
         if not is_first_attempt:
             self.send()
@@ -95,6 +97,8 @@ class Ledger:
             raise RuntimeError(ONLY_OWN_THREAD)
         if not self.is_active:
             raise RuntimeError("only a workflow can wait for its steps; pass the future to the task as an argument")
+        if running_loop() is not self._loop:
+            raise RuntimeError(NO_EVENT_LOOP)
         if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
             self._process.leave()
 

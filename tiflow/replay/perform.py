@@ -10,6 +10,7 @@ from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, Process
 from tiflow.replay import data
+from tiflow.replay.plain_calls import ChangeCheck
 from tiflow.spec.failures import is_retried
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import DEFAULT_PROJECT, RetryPolicy
@@ -44,12 +45,17 @@ def perform(
     job_id, index = variables.get("TIFLOW_JOB_ID", ""), int(variables.get("TIFLOW_INDEX", "0"))
     running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index))
     try:
-        args, kwargs = workflows.load(pickled, lambda one: value_of(by_number[one], store))
+        args, kwargs, owned = workflows.load(pickled, lambda one: value_of(by_number[one], store))
+        check = None if owned is None else ChangeCheck(function, args, kwargs, owned)
         with ExitStack() as stack:
             if outer is not None:
                 stack.enter_context(progress.writer.restoring((attempt.fence, index), running.at_end_of_task()))
             stack.enter_context(running.at_end_of_task())  # it is closed before the outcome is recorded
-            encoded = calls.encode(run(process, function, args, kwargs), is_readable=False)
+            value = run(process, function, args, kwargs)
+            if check is not None and (lost_change := check.error(value)):
+                retry = None  # another attempt would only repeat the effects
+                raise lost_change
+            encoded = calls.encode(value, is_readable=False)
     except TaskStopped:
         raise
     except BaseException as error:  # noqa: BLE001  whatever the user raises

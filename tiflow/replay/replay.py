@@ -1,5 +1,6 @@
 """Runs the function of a workflow from its top. Steps that were recorded return their outcomes at once."""
 
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -9,14 +10,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, TaskStopped
-from tiflow.python import running, workflows
+from tiflow.python import calls, running, workflows
 from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import Function, callable_of
+from tiflow.python.runner import Function, callable_of, workflow_threads
 from tiflow.python.running import Attempt, Process
 from tiflow.python.workflows import Arguments
-from tiflow.replay import data, specs
+from tiflow.replay import specs
+from tiflow.replay.closures import bound_values
 from tiflow.replay.data import Store
+from tiflow.replay.digests import Digest
 from tiflow.replay.futures import StepFuture, Waiter
 from tiflow.replay.ledger import Ledger
 from tiflow.replay.perform import first_failure, perform, value_of
@@ -33,6 +36,7 @@ from tiflow.spec.steps import (
     NEEDS_MAX,
     SIGNAL,
     SLEEP,
+    UNCOMPARED_MAX,
     WAIT_MS_MAX,
     Outcome,
     StepSpec,
@@ -61,6 +65,7 @@ class Replay:
         self.ledger = Ledger(process, is_first_attempt=attempt.number == 1)
         self._process, self._attempt, self._store = process, attempt, store
         self._waiter = Waiter(self.ledger, store, self.flush)
+        self._threads = threading.enumerate()  #: as of the last step; the function has started any newer thread
         self._unsent: dict[object, _Unsent] = {}
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
@@ -71,16 +76,17 @@ class Replay:
         """Return the value of a step. The step runs in this process if that makes no difference to it."""
         master = self._attempt.spec
         if not _LOCAL_OPTIONS.issuperset(function.run_options) or master.isolated or master.ulimits != Ulimits():
-            return self._submit(function, args, kwargs).result()
+            return self._submit(function, args, kwargs, is_plain=True).result()
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
             options = function.run_options
-            self._call_here(spec, callable_of(function), check_options(options, STEP), (args, kwargs))
+            given = args, kwargs, self.ledger.callers.shared_variables()
+            self._call_here(spec, callable_of(function), check_options(options, STEP), given)
         self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(self._waiter, spec.number).result()
 
-    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], both: Any) -> None:
-        if (dumped := self._dump(spec, both)) is None:
+    def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], given: Any) -> None:
+        if (dumped := self._dump(spec, given)) is None:
             return
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self._waiter.wait_for_all(spec.needs)
@@ -110,6 +116,7 @@ class Replay:
 
     def _perform(self, *step: Any) -> Outcome | None:
         """Run the first attempt of a step, with the arguments of `perform`. Return None if it must be retried."""
+        workflow_threads.update(set(threading.enumerate()).difference(self._threads))
         try:
             self.ledger.is_active, self._process.unwinds = False, True
             try:
@@ -118,6 +125,7 @@ class Replay:
                 )
             finally:
                 self.ledger.is_active, self._process.unwinds = True, False
+                self._threads = threading.enumerate()
         except CallFailed:
             outcome = None
         except TaskStopped as error:
@@ -132,14 +140,15 @@ class Replay:
             return [self._start_child(function, *call) for call in calls]
         return [self._submit(function, *call) for call in calls]
 
-    def _submit(self, task: Function, args: Any, kwargs: Any) -> StepFuture:
+    def _submit(self, task: Function, args: Any, kwargs: Any, *, is_plain: bool = False) -> StepFuture:
         function = callable_of(task)
         options = with_own_limit(check_options(task.run_options, STEP), task)
         keys = KeyReader(task, options).keys(args, kwargs)
         spec = self._next(CALL, task, args, kwargs)
+        given = args, kwargs, self.ledger.callers.shared_variables() if is_plain else None
         if (known := self.ledger.steps.get(spec.number)) is not None:
             self._inputs[spec.number] = known.spec.needs
-        elif (dumped := self._dump(spec, (args, kwargs))) and (unsent := self._unsent_for(spec, function, options)):
+        elif (dumped := self._dump(spec, given)) and (unsent := self._unsent_for(spec, function, options)):
             self._inputs[spec.number] = dumped[1]
             self._add(unsent, replace(spec, needs=dumped[1]), dumped[0], len(dumped[1]))
             unsent.keys.append(keys)
@@ -153,9 +162,13 @@ class Replay:
         if self._waiter.signals:  # those among the arguments take their steps now, also in a replay
             with suppress(Exception):  # `_dump` records the error
                 workflows.dump((args, kwargs))
-        arguments = [data.digest(one) for one in args], sorted((key, data.digest(one)) for key, one in kwargs.items())
-        bound = data.digest(data.bound_values(function.function))
-        return self.ledger.next(kind, workflows.name_of(function), data.digest(f"{arguments} {bound}"))
+        values = [len(args), *args, kwargs or None, *bound_values(function.function)]
+        known = self.ledger.steps.get(self.ledger.count + 1)
+        digest = Digest.reliable(values) if known is None else Digest(values, known.spec.uncompared)
+        spec = self.ledger.next(kind, workflows.name_of(function), digest.number)
+        if digest.uncompared:
+            return replace(spec, uncompared=tuple(sorted(digest.uncompared)[:UNCOMPARED_MAX]))
+        return spec
 
     def _dump(self, spec: StepSpec, value: object) -> tuple[bytes, tuple[int, ...]] | None:
         try:
@@ -230,6 +243,13 @@ class Replay:
     def sleep(self, duration_ms: Millis) -> None:
         self._waiter.wait_for_all([self._waiter.begin(SLEEP, "", duration_ms)])
 
+    def now_ms(self) -> Millis:
+        spec = self.ledger.next(CALL, "tiflow.now")
+        if spec.number not in self.ledger.steps:
+            self.flush()
+            self.ledger.send(begin=(spec,), outcome=Outcome(calls.encode(None)))
+        return self.ledger.steps[spec.number].ended_at_ms
+
     def signal(self, name: str) -> StepFuture:
         return self._waiter.signal(name)
 
@@ -288,13 +308,17 @@ class Replay:
                 canceled.add(number)
         self._waiter.wait_for_all(list(set(running_steps) - canceled))
 
+    def unclaimed_signals(self) -> tuple[int, ...]:
+        """Return `StepSpec.unclaimed`."""
+        return tuple(self._waiter.unclaimed()[:NEEDS_MAX])
+
     def record_end(self, make: Callable[[], Outcome]) -> None:
         """Record the outcome of the function, with the failures and timeouts that a retry must keep."""
         ledger = self.ledger
         timers = (number for number, seen_at in self._waiter.expired.items() if seen_at < ledger.count)
         needs = tuple(sorted(self._kept_failures().union(timers))[:NEEDS_MAX])
         if (spec := ledger.next(END)).number not in ledger.steps:
-            ledger.send(begin=(replace(spec, needs=needs),), outcome=make())
+            ledger.send(begin=(replace(spec, needs=needs, unclaimed=self.unclaimed_signals()),), outcome=make())
 
     def _kept_failures(self) -> set[int]:
         """Return the failed steps that the function has seen, or stopped waiting for, before it began another step,

@@ -13,6 +13,7 @@ from tiflow.python.runner import (
     Runner,
     check_async,
     check_iterables,
+    in_plain_workflow,
     name_of,
     replay_runner,
     start_in_thread,
@@ -54,10 +55,18 @@ class Task(Function, Generic[P, R]):
             FailedPrecondition: The caller is another task, and the call would escape a limit.
         """
         runner = replay_runner()
-        if runner is None:
-            check_plain_call(self)
+        if runner is not None:
+            return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
+        check_plain_call(self)
+        if not in_plain_workflow.get():
             return call_locally(self.run_here, args, kwargs)  # type: ignore[no-any-return]
-        return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
+        from tiflow.replay.plain_calls import call_without_cluster  # most programs never need it
+
+        reset = in_plain_workflow.set(False)
+        try:
+            return call_locally(call_without_cluster, (self, *args), kwargs)  # type: ignore[no-any-return]
+        finally:
+            in_plain_workflow.reset(reset)
 
     @overload
     def submit(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...

@@ -4,14 +4,16 @@ import functools
 import inspect
 import time
 from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, overload
+from uuid import UUID, uuid4
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
-from tiflow.python.runner import Function, replay_runner, start_in_thread, wait_ms
+from tiflow.python.runner import Function, in_plain_workflow, replay_runner, start_in_thread, wait_ms, workflow_runner
+from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_runner
 from tiflow.spec.options import DEPLOY, SCHEDULE_KINDS, WORKFLOW, Options, check_options
 from tiflow.spec.steps import check_signal_name
@@ -37,7 +39,11 @@ class Workflow(Function, Generic[P, T]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run the function in this process, without its options. In another workflow, it takes steps for that one."""
         check_plain_call(self)
-        return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
+        reset = in_plain_workflow.set(workflow_runner.get() is None)
+        try:
+            return self.run_here(*args, **kwargs)  # type: ignore[no-any-return]
+        finally:
+            in_plain_workflow.reset(reset)
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> "Job[T]":
         """Start a job on the cluster, and return it. The job does not need this process.
@@ -155,6 +161,33 @@ def sleep(duration: float | str | timedelta | datetime) -> None:
         time.sleep(duration_ms / 1_000)
     else:
         runner.sleep(duration_ms)
+
+
+def now() -> datetime:
+    """Return the current time in UTC.
+
+    In a workflow this is a step, which records the leader's clock in milliseconds, so each replay gets the same time.
+    """
+    runner = replay_runner()
+    if runner is None:
+        return datetime.now(UTC)
+    return datetime.fromtimestamp(runner.now_ms() / 1_000, UTC)
+
+
+def uuid() -> UUID:
+    """Return a new unique id.
+
+    In a workflow this is a step. The id is made from the key of that step, so it is the same in each replay and after
+    a restore, and must not be used as a secret. Elsewhere this is `uuid.uuid4`.
+    """
+    runner = replay_runner()
+    if runner is None:
+        return uuid4()
+    return UUID(runner.call(Function(_uuid, {}), (), {}))
+
+
+def _uuid() -> str:
+    return str(UUID(current().key, version=4))
 
 
 def signal(name: str) -> "Future[Any]":

@@ -9,6 +9,7 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.keys import derive_key
 from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
@@ -20,9 +21,10 @@ END: Final = "end"  #: the outcome of the function, unless the result of its tas
 
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
-# The next five are a part of the format: they also apply when a log or a snapshot is read.
+# The next six are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
+UNCOMPARED_MAX = 16
 DATA_BYTES_MAX = 64 << 10
 ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
@@ -42,18 +44,29 @@ def check_signal_name(name: object) -> None:
         raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
 
 
+def signal_token(name: str, key: object) -> str:
+    """Return the token of a signal that has an idempotency key. Raises InvalidArgument."""
+    if not (isinstance(key, str) and key and key.isprintable()):
+        raise InvalidArgument(f"key = {key!r:.80}: must be a text of one or more printable characters")
+    return derive_key("signal", name, key)
+
+
 class StepSpec(Record, frozen=True):
     """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
 
     number: Number
     kind: Annotated[str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{END})$")]
     name: Name = ""  #: of the task, the job or the signal
-    digest: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: of the arguments
+    digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  #: of the arguments
     line: Name = ""  #: FILE:LINE of the function that has begun it
     #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
+    #: the classes of the arguments whose content is not a part of `digest`
+    uncompared: Annotated[tuple[Name, ...], Meta(max_length=UNCOMPARED_MAX)] = ()
+    #: of END: the signal steps that no future has taken, because their waits timed out or lost a race
+    unclaimed: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
 
     @property
     def path(self) -> str:

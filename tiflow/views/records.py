@@ -183,6 +183,8 @@ class JobInfo(Struct, frozen=True):
     progress: Progress | None = None
     start_at_ms: Millis | None = None  #: end of the `delay` of the job; None if it had none
     unique: str = ""  #: the option `unique` of the job
+    #: of a workflow: values that a replay cannot compare, and signals that the ended job has never received
+    warnings: tuple[str, ...] = ()
 
     @property
     def durable(self) -> bool:

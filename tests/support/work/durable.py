@@ -15,6 +15,18 @@ class Basket:
     items: list[str]
 
 
+class Invoice:
+    def __init__(self):
+        self.discount = 0
+
+    @tiflow.task
+    def look_up_discount(self):
+        self.discount = 20
+
+    def waive(self):
+        self.discount = 100
+
+
 @tiflow.task
 def note(log: Path, name: str, *values):
     with log.open("a") as file:

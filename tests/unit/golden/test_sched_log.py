@@ -718,6 +718,7 @@ class Recorder:
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
         calls = [replace(one, ordinal=one.number - 1) for one in calls]
+        calls[1] = replace(calls[1], uncompared=("Handle",), unclaimed=(1,))
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
             RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),

@@ -92,6 +92,7 @@ def _show_job(info: JobDetails) -> None:
         ("status", status.summary),
         ("progress", info.progress),
         ("error", "" if repeats_task else info.error.strip()),
+        ("warning", "\n".join(info.warnings)),
         ("skipped" if info.ended else "waiting", "\n".join(info.waiting)),
         ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
     ]

@@ -19,7 +19,8 @@ from tiflow.errors import InvalidArgument
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("name")
 @click.argument("text", required=False, metavar="[VALUE]")
-def signal(job_id: str, name: str, text: str | None) -> int:
+@click.option("--key", metavar="KEY", help="Idempotency key: a workflow ignores a repeated NAME and KEY.")
+def signal(job_id: str, name: str, text: str | None, key: str | None) -> int:
     """Send a signal to a workflow, or a request to a long-running job.
 
     A workflow receives VALUE from tiflow.signal(NAME), now or later. VALUE is JSON, or else a string. Default: null.
@@ -30,14 +31,17 @@ def signal(job_id: str, name: str, text: str | None) -> int:
     \b
     Examples:
       tiflow job signal order-42 approved '{"by": "ada"}'
+      tiflow job signal order-42 paid 1999 --key payment-7
       tiflow job signal mirror progress
     """
     value = None if text is None else parse_value(text)
     job = connect().job(job_id)
     if not job.info().long_running:
-        job.signal(name, value)
+        job.signal(name, value, key=key)
         print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
         return 0
+    if key is not None:
+        raise InvalidArgument(f"--key is only supported for workflows, and {job_id} is a long-running job")
     if text is not None and value is None:
         raise InvalidArgument("VALUE = null: cannot be sent to a long-running job; send {} instead")
     reply = job.ask(name, post=value)

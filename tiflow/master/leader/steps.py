@@ -1,7 +1,6 @@
 """Answers the processes of workflows, whose requests arrive in the sessions of their executors."""
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from heapq import nsmallest
@@ -274,7 +273,7 @@ def step_page(job: JobSteps, start: int, limit: int) -> StepPage:
     """Return steps by their number, from `start` on."""
     numbers = nsmallest(min(limit, PAGE_STEPS) + 1, (number for number in job.steps if number >= start))
     steps = _page([job.steps[number] for number in numbers[:limit]]).steps
-    signals = Counter(signal.name for signal in job.signals.values() if not signal.is_taken)
+    signals = job.unreceived()
     next_number = numbers[len(steps)] if len(steps) < len(numbers) else 0
     return StepPage(steps, next_number, len(job.steps), dict(signals.most_common(SIGNAL_NAMES_MAX)))
 

@@ -12,7 +12,7 @@ from tiflow.master.sessions.session import Session
 from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_function, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of
-from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState, ResultRow, job_state
+from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState, ResultRow, job_state, job_warnings
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
 from tiflow.spec.steps import Step
@@ -56,6 +56,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         version=job.version,
         start_at_ms=job.start_at_ms or None,
         unique=job.spec.unique,
+        warnings=job_warnings(job),
     )
 
 

@@ -7,7 +7,7 @@ from tiflow.sched.apply.follow_ups import follow_job
 from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
-from tiflow.sched.apply.steps import end_in_parent, take_results
+from tiflow.sched.apply.steps import end_in_parent, take_results, warn_of_unreceived
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Group, Job, job_state, progress
@@ -45,6 +45,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
         draft.jobs.setdefault(job.id, job)  # a new `mod_revision`, because pausing has become paused
     if not job.takes_groups and not any(group.running or group.waiting for group in groups):
         if not job.ended_at_ms:
+            if job.spec.durable:
+                warn_of_unreceived(draft, job)
             draft.add_event(uid, _end_event(job, groups))
         job = draft.jobs[job.id] = replace(
             draft.jobs.get(job.id, job),

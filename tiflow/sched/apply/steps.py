@@ -17,6 +17,7 @@ from tiflow.sched.apply.step_retry import continue_with_children
 from tiflow.sched.apply.tasks import backoff_ms
 from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent, uncompared_warning, unreceived_warning
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
 from tiflow.sched.state.quota import Level, check_quota
 from tiflow.sched.state.step_table import RECORD_BYTES, size_of
@@ -24,6 +25,8 @@ from tiflow.sched.state.tables import Tables
 from tiflow.spec.keys import derive_key
 from tiflow.spec.model import MASTER_GROUP, GroupSpec, JobSpec, decode_results
 from tiflow.spec.steps import ANY, SIGNAL, Need, Outcome, Step, StepSpec
+
+WARNED_NAMES_MAX = 8  #: classes or signals that the warning of a job names
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -113,7 +116,29 @@ def _has_same_arguments(one: JobSpec, other: JobSpec) -> bool:
 def _add(draft: Draft, uid: int, spec: StepSpec, attempt: int, **fields: int | str) -> Step:
     step = Step(spec, draft.next_order(uid), draft.state.wall_ms, attempt, **fields)  # type: ignore[arg-type]
     draft.write_step(uid, step)
+    if spec.uncompared:
+        _warn_of_uncompared(draft, uid, spec)
     return step
+
+
+def _warn_of_uncompared(draft: Draft, uid: int, spec: StepSpec) -> None:
+    """Warn once for each class."""
+    job = draft.job(uid)
+    assert job is not None
+    new = tuple(name for name in spec.uncompared if name not in job.uncompared)
+    if new and len(job.uncompared) < WARNED_NAMES_MAX:
+        draft.jobs[job.id] = replace(job, uncompared=(job.uncompared + new)[:WARNED_NAMES_MAX])
+        warning = f"step {spec.number}, {spec.name} at {spec.line}: {uncompared_warning(new)}"
+        draft.add_event(uid, JobEvent("warning", warning))
+
+
+def warn_of_unreceived(draft: Draft, job: Job) -> None:
+    """Report the signals that a workflow leaves behind as it ends."""
+    counts = draft.state.steps.of(job.uid).unreceived(was_stopped=not job.done)
+    signals = tuple(counts.most_common(WARNED_NAMES_MAX))
+    draft.jobs[job.id] = replace(draft.jobs.get(job.id, job), unreceived=signals)
+    if signals:
+        draft.add_event(job.uid, JobEvent("warning", unreceived_warning(signals)))
 
 
 def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, master_attempt: int) -> None:

@@ -114,3 +114,15 @@ class RunOutcome(Record, frozen=True):
 
 def _tasks(count: int) -> str:
     return "1 task" if count == 1 else f"{count} tasks"
+
+
+def uncompared_warning(classes: tuple[str, ...]) -> str:
+    return (
+        f"a replay cannot check that steps get the same {', '.join(classes)} again; pass data to steps as arguments "
+        "instead of in closures or bound methods, and convert such arguments to plain values"
+    )
+
+
+def unreceived_warning(signals: tuple[tuple[str, int], ...]) -> str:
+    listed = ", ".join(f"{name} ({count})" for name, count in signals)
+    return f"the workflow ended without receiving these signals: {listed}"

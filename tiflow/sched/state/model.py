@@ -18,7 +18,7 @@ from typing import TypeAlias
 from msgspec import field
 
 from tiflow.sched.state import bitsets
-from tiflow.sched.state.events import JobEvent, RunOutcome
+from tiflow.sched.state.events import JobEvent, RunOutcome, uncompared_warning, unreceived_warning
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
@@ -155,6 +155,8 @@ class Job(Record, frozen=True):
     unarchived: bool = False  #: whether the archive has an older version
     expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
     restore_note: str = ""  #: why the restore from the metadata database has paused the job; "": it has not
+    uncompared: tuple[str, ...] = ()  #: the first classes in `StepSpec.uncompared` of its steps
+    unreceived: tuple[tuple[str, int], ...] = ()  #: names and numbers of the signals that were left at its last end
     follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
     parent: tuple[int, int] | None = None  #: uid of the workflow and its step that this is
     key: str = ""  #: identifies the job to other systems, also after a restore; see `tiflow.spec.keys`
@@ -666,6 +668,15 @@ def progress(groups: Iterable[Group]) -> Progress:
         canceled += group.canceled
         skipped += group.skipped
     return Progress(total, waiting, running, succeeded, failed, canceled, skipped)
+
+
+def job_warnings(job: Job) -> tuple[str, ...]:
+    warnings = []
+    if job.uncompared:
+        warnings.append(uncompared_warning(job.uncompared))
+    if job.unreceived and job.ended_at_ms:
+        warnings.append(unreceived_warning(job.unreceived))
+    return tuple(warnings)
 
 
 def job_state(job: Job, groups: Iterable[Group]) -> JobState:

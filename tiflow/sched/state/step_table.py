@@ -1,6 +1,7 @@
 """The table of the steps and signals of workflows, with its indexes."""
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import takewhile
@@ -40,6 +41,22 @@ class JobSteps(Struct):
         if not order:
             return list(self.steps.values())
         return list(takewhile(lambda step: step.order > order, reversed(self.steps.values())))[::-1]
+
+    def unreceived(self, *, was_stopped: bool = False) -> Counter[str]:
+        """Count by name the signals that the function has not received.
+
+        A step may hold a signal although the function has stopped waiting for it; END lists these steps. A job that
+        was stopped may have no END. Then a signal counts unless the function began a step after its arrival.
+        """
+        names = Counter(signal.name for signal in self.signals.values() if not signal.is_taken)
+        held = [step for step in self.steps.values() if step.arrival] if self.signals else []
+        if held and (end := self.end) is not None:
+            unclaimed = set(end.spec.unclaimed)
+            names.update(step.spec.name for step in held if step.spec.number in unclaimed)
+        elif held and was_stopped:
+            last = self.steps[max(self.steps)]
+            names.update(step.spec.name for step in held if step is last or step.ended_at_ms > last.began_at_ms)
+        return names
 
     def open_steps(self) -> Iterator[Step]:
         return (self.steps[number] for number in sorted(self.open))
@@ -120,7 +137,8 @@ def size_of(step: Step) -> int:
     """Return the approximate size of a step in the log."""
     outcome = step.outcome
     data = len(outcome.error) + (len(outcome.data) if isinstance(outcome.data, bytes) else 0) if outcome else 0
-    return RECORD_BYTES + 4 * len(step.spec.needs) + data
+    spec = step.spec
+    return RECORD_BYTES + 4 * (len(spec.needs) + len(spec.unclaimed)) + sum(map(len, spec.uncompared)) + data
 
 
 def share_parts(spec: JobSpec) -> None:

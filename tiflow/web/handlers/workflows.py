@@ -8,7 +8,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.python.encoding import encode_plain
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
-from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.spec.steps import NAME_CHARS_MAX, signal_token
 from tiflow.views.steps import StepInfo, job_steps
 from tiflow.web.route import Call, Empty, Paging, Parameters
 
@@ -32,7 +32,8 @@ class Steps(Struct, frozen=True):
 
 
 async def send_signal(call: Call) -> Empty:
-    await call.ask(api.SendSignal(call.path["id"], call.body.name, _encode("value", call.body.value), call.token()))
+    token = signal_token(call.body.name, call.key) if call.key else call.token()
+    await call.ask(api.SendSignal(call.path["id"], call.body.name, _encode("value", call.body.value), token))
     return Empty()
 
 

@@ -1,0 +1,139 @@
+"""The digests by which a replay compares arguments."""
+
+import collections
+import dataclasses
+import datetime
+import decimal
+import functools
+import pickle
+import re
+import traceback
+import uuid
+from pathlib import Path
+
+import numpy as np
+import pydantic
+import pytest
+
+from tiflow.replay.digests import Digest
+
+
+class Plain:
+    def __init__(self, value):
+        self.value = value
+
+    @functools.cached_property
+    def token(self):
+        return uuid.uuid4()
+
+
+class Slotted:
+    __slots__ = ("_value",)
+
+    def __init__(self, value):
+        self._value = value
+
+
+class Model(pydantic.BaseModel, extra="allow"):
+    value: int = 0
+
+
+@dataclasses.dataclass
+class Noted:
+    value: int
+    note: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4, compare=False)
+
+
+class Handle:
+    def __getstate__(self):
+        return {"address": id(self)}
+
+
+def number(value):
+    return Digest.reliable([value]).number
+
+
+def nested(value, depth, width):
+    for _ in range(depth):
+        value = [value] * width
+    return value
+
+
+def clique(value):
+    nodes = [Plain(one) for one in (*range(10, 30), value)]
+    for node in nodes:
+        node.neighbors = set(nodes)
+    return nodes[0]
+
+
+VALUES = {
+    "plain": Plain,
+    "slots": Slotted,
+    "model": lambda x: Model(value=x),
+    "extra": lambda x: Model(other=x),
+    "dataclass": Noted,
+    "wide": lambda x: dict(enumerate([*range(500), x])),
+    "deep": lambda x: nested(x, 5_000, 1),
+    "shared": lambda x: nested(x, 100, 2),
+    "cycles": clique,
+    "array": lambda x: np.array([*range(5_000), x]),
+    "objects": lambda x: np.array([Plain(x)]),
+    "records": lambda x: np.array([(1, x)], np.dtype("i1,i8", align=True)),
+    "days": lambda x: np.array(x, "datetime64[D]"),
+    "masked": lambda x: np.ma.masked_equal([1, 2], x),
+    "scalar": np.float32,
+    "deque": lambda x: collections.deque([x]),
+    "defaultdict": lambda x: collections.defaultdict(list, a=x),
+    "ordered": lambda x: collections.OrderedDict.fromkeys([x, 3 - x]),
+    "exception": lambda x: KeyError(Plain(x)),
+    "pattern": lambda x: re.compile(str(x)),
+    "bytearray": bytearray,
+    "huge": lambda x: 10**5_000 + x,
+    "closure": lambda x: lambda: x,
+    "partial": lambda x: functools.partial(abs, x),
+    "wallet": lambda x: f"<b>pay at 0x{x:040x}</b>",
+}
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_a_digest_depends_on_the_whole_content(name):
+    first, again, other = map(VALUES[name], (1, 1, 2))
+
+    assert number(first) == number(again) != number(other)
+    assert not Digest.reliable(first).uncompared
+
+
+def test_caches_identity_order_and_layout_do_not_count():
+    used, part, matrix = Plain(1), [1], np.arange(6).reshape(2, 3)
+    used._cache = {1: used.token}
+
+    assert number(used) == number(Plain(1))
+    assert number([part, part]) == number([[1], [1]])
+    assert number([{0, 8}, {"a": 1, "b": 2}]) == number([{8, 0}, {"b": 2, "a": 1}])
+    assert number(matrix) == number(np.asfortranarray(matrix)) != number(matrix.reshape(3, 2))
+    assert number(f"sorry, {used}") == number(f"sorry, {Plain(1)}")
+
+
+def test_the_version_of_the_code_does_not_count():
+    def version(file, source):
+        names = {"__name__": Path(file).stem}
+        exec(compile(source, file, "exec"), names)
+        with pytest.raises(KeyError) as caught:
+            names["load"]()
+        return number([names["load"], "".join(traceback.format_exception(caught.value))])
+
+    assert version("/v1/a.py", "def load(): {}[1]") == version("/v2/b.py", "\ndef load(): raise KeyError(1)")
+
+
+def test_an_object_that_differs_from_its_copy_is_named_and_the_rest_is_compared():
+    handle = Handle()
+    first = Digest.reliable([handle, 1])
+
+    assert first.uncompared == {"Handle"}
+    assert first.number == Digest([Handle(), 1], ["Handle"]).number != Digest([handle, 2], ["Handle"]).number
+
+
+def test_the_encoding_is_the_same_in_every_process_and_release():
+    value = [None, 1.5, b"", {"a", "b", "é"}, Path("a"), datetime.date(2027, 1, 1), decimal.Decimal(1), Model()]
+
+    assert number(value) == number(pickle.loads(pickle.dumps(value))) == 5103344408195399715

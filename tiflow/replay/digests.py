@@ -1,0 +1,244 @@
+"""The digests by which a replay compares the arguments of steps. Decision 75 has the reasons.
+
+A value is read as a graph, with the parts that pickle would save. Unlike a pickle, its digest is the same in every
+process and in every version of the code: it does not depend on which objects are shared, on the order of sets and
+dicts, on caches, on memory addresses, or on the code and location of functions and classes. Digests are recorded, so
+a change to this encoding fails the workflows that are waiting.
+"""
+
+import copyreg
+import marshal
+import pickle
+import re
+import sys
+from collections import OrderedDict
+from collections.abc import Collection, Iterable
+from dataclasses import fields, is_dataclass
+from datetime import datetime
+from enum import Enum
+from functools import lru_cache
+from hashlib import sha256
+from pathlib import PurePath
+from types import FunctionType, MappingProxyType, ModuleType
+from typing import Any
+from uuid import UUID
+
+from tiflow.python import running, workflows
+from tiflow.python.pickling import singletons
+from tiflow.python.runner import Function
+from tiflow.replay.closures import SCALARS, Changeable, bound_values, class_name
+
+_MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
+_FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
+_CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$")  #: names of attributes; the last one is Django's
+_VIEWS = (type({}.keys()), type({}.values()), type({}.items()))
+
+
+class _Node:
+    """A value with its parts, which are scalars or, once they were visited, other nodes."""
+
+    __slots__ = ("hash", "inner", "is_final", "label", "parts", "unvisited", "value")
+
+    def __init__(self, value: object, label: str, parts: Iterable[Any]) -> None:
+        self.value = value  #: keeps its id from being reused
+        self.label = label
+        self.parts = list(parts)
+        self.unvisited = enumerate(self.parts)
+        self.inner: list[tuple[int, _Node]] = []  #: the parts that are nodes, with their positions
+        self.hash = b""
+        self.is_final = False  #: stays False if the value leads to a cycle
+
+    def next_hash(self) -> bytes:
+        parts = self.parts
+        for at, node in self.inner:
+            parts[at] = (node.hash,)
+        if self.label == "dict":
+            half = len(parts) // 2
+            parts = sorted(map(_encode, zip(parts[:half], parts[half:], strict=True)))
+        elif self.label == "set":
+            parts = sorted(map(_encode, parts))
+        return sha256(_encode((self.label, parts))).digest()
+
+
+class Digest:
+    """Reads a value. Objects of the classes in `skipped` count only by their class.
+
+    Attributes:
+        number: The digest, below 2^63.
+        uncompared: The classes of the objects whose content is not a part of the digest.
+    """
+
+    def __init__(self, value: object, skipped: Collection[str] = ()) -> None:
+        self.uncompared: set[str] = set()
+        self._skipped = skipped
+        self._samples: dict[str, object] = {}  #: one object of each class that pickles itself in its own way
+        self.number = int.from_bytes(self._hash(value)[:8]) >> 1
+
+    @classmethod
+    def reliable(cls, value: object) -> "Digest":
+        """Return a digest that skips each class whose objects differ from their own copies."""
+        digest = cls(value)
+        unstable = [name for name, sample in digest._samples.items() if not _equals_copy(sample)]
+        return cls(value, unstable) if unstable else digest
+
+    def _hash(self, value: object) -> bytes:
+        """Visit each object once, and without recursion, so that neither depth nor sharing is a problem."""
+        root = self._node(value)
+        nodes, path, cyclic = {id(value): root}, [root], []
+        while path:
+            node = path[-1]
+            for at, part in node.unvisited:
+                if type(part) is str:
+                    node.parts[at] = _portable(part)
+                elif type(part) in SCALARS:
+                    continue
+                elif id(part) in nodes:
+                    node.inner.append((at, nodes[id(part)]))
+                else:
+                    new = nodes[id(part)] = self._node(part)
+                    node.inner.append((at, new))
+                    path.append(new)
+                    break
+            else:
+                path.pop()
+                if not node.inner or all(one.is_final for _, one in node.inner):
+                    node.hash, node.is_final = node.next_hash(), True
+                else:
+                    cyclic.append(node)
+        return _hash_cycles(cyclic) if cyclic else root.hash
+
+    def _node(self, value: Any) -> _Node:
+        kind = type(value)
+        if kind is list or kind is tuple or kind in _VIEWS:
+            return _Node(value, "list", value)
+        if kind is dict or kind is MappingProxyType:
+            return _Node(value, "dict", [*value, *value.values()])
+        if kind is set or kind is frozenset:
+            return _Node(value, "set", value)
+        if issubclass(kind, workflows.Input):
+            return _Node(value, "step", [value.step_number()])
+        name = value.name if kind is Changeable else class_name(kind)
+        if kind is not Changeable and (name not in self._skipped or not _pickles_itself(kind)):
+            try:
+                return _Node(value, "object", [name, *(_known_parts(value) or self._pickled_parts(value))])
+            except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
+                pass
+        self.uncompared.add(name)
+        return _Node(value, "object", [name])
+
+    def _pickled_parts(self, value: Any) -> list[Any]:
+        kind = type(value)
+        if kind in copyreg.dispatch_table:
+            reduced: Any = copyreg.dispatch_table[kind](value)
+        else:
+            reduced = singletons.reduce(value) or value.__reduce_ex__(4)
+        if isinstance(reduced, str):
+            return [reduced]
+        if _pickles_itself(kind):
+            self._samples.setdefault(class_name(kind), value)
+        _, args, state, items, pairs, *_ = *reduced, None, None, None
+        if isinstance(value, set | frozenset):
+            args = [set(value)]
+        if items is not None:
+            items = list(items)
+        if pairs is not None:
+            pairs = list(pairs) if isinstance(value, OrderedDict) else dict(pairs)
+        states = state if type(state) is tuple else [state]  # an object with slots has two dicts
+        return [items, pairs, len(args), *args, *(_without_caches(kind, one) for one in states)]
+
+
+def _known_parts(value: Any) -> list[Any] | None:
+    """Return the parts of a value whose pickle has more than its content, or None."""
+    kind = type(value)
+    if kind in SCALARS:
+        return [value]
+    if kind is FunctionType:
+        return [value.__name__, *bound_values(value)]
+    if isinstance(value, Function):
+        return [value.__name__, *bound_values(value.function)]
+    if isinstance(value, type | ModuleType):
+        return [value.__name__]
+    if isinstance(value, Enum):
+        return [value.name or value.value]
+    if kind is datetime or isinstance(value, PurePath | UUID):
+        return [str(value)]
+    if kind is memoryview:
+        return [value.tobytes()]
+    if hasattr(kind, "__pydantic_private__"):
+        private = _without_caches(kind, value.__pydantic_private__)
+        return [_without_caches(kind, vars(value)), value.__pydantic_extra__, private]
+    return _array_parts(value)
+
+
+def _array_parts(value: Any) -> list[Any] | None:
+    """Return the content of an array or a table without its layout in memory, or None for other values."""
+    match type(value).__module__.partition(".")[0], type(value).__name__:
+        case "numpy", "ndarray" if value.dtype.names:  # the bytes between the fields are arbitrary
+            return [{name: value[name] for name in value.dtype.names}]
+        case "numpy", "ndarray" if value.dtype.hasobject:
+            return [value.shape, value.tolist()]
+        case "numpy", "ndarray":
+            return [value.shape, value.dtype.str, sha256(value.ravel().view("u1")).digest()]
+        case "pandas", "DataFrame":
+            return [value.index.to_numpy(), *((name, column.to_numpy()) for name, column in value.items())]
+        case "pandas", "Series":
+            return [value.index.to_numpy(), value.name, value.to_numpy()]
+    return None
+
+
+def _without_caches(kind: type, state: Any) -> Any:
+    if type(state) is not dict:
+        return state
+    return {name: one for name, one in state.items() if not (type(name) is str and _is_cache(kind, name))} or None
+
+
+@lru_cache(maxsize=4_096)
+def _is_cache(kind: type, name: str) -> bool:
+    if is_dataclass(kind) and any(field.name == name and not field.compare for field in fields(kind)):
+        return True
+    is_property = any(type(vars(base).get(name)).__name__ == "cached_property" for base in kind.__mro__)
+    return is_property or bool(_CACHE.match(name))
+
+
+@lru_cache(maxsize=1_024)
+def _pickles_itself(kind: type) -> bool:
+    """Whether code outside of the standard library decides what the pickle of an object contains."""
+    own = (base for base in kind.__mro__ if base.__module__.partition(".")[0] not in sys.stdlib_module_names)
+    return any(vars(base).keys() & {"__reduce__", "__reduce_ex__", "__getstate__"} for base in own)
+
+
+def _equals_copy(value: object) -> bool:
+    try:
+        pickled, futures = workflows.dump(value)
+        return bool(futures) or Digest(pickle.loads(pickled)).number == Digest(value).number
+    except Exception:  # noqa: BLE001  whatever the user's __reduce__ raises
+        return False
+
+
+def _hash_cycles(nodes: list[_Node]) -> bytes:
+    """Return the hash of the last node. Each round hashes all nodes with the previous hashes of their parts, until a
+    round tells no more nodes apart (color refinement). The order of the visits has no effect."""
+    distinct = 0
+    while True:
+        hashes = [node.next_hash() for node in nodes]
+        if len(set(hashes)) == distinct:
+            return sha256(_encode((hashes[-1], sorted(set(hashes))))).digest()
+        distinct = len(set(hashes))
+        for node, new in zip(nodes, hashes, strict=True):
+            node.hash = new
+
+
+def _portable(text: str) -> str:
+    """Remove the parts of a text that depend on the process or on the version of the code."""
+    if " at 0x" in text:
+        text = _ADDRESS.sub("", text)
+    if '  File "' in text:
+        text = _FRAME.sub("", text)
+    if running.working_dir:
+        text = text.replace(running.working_dir, "")
+    return text
+
+
+def _encode(value: Any) -> bytes:
+    return marshal.dumps(value, _MARSHAL_VERSION)
