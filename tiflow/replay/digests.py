@@ -19,7 +19,7 @@ from enum import Enum
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import PurePath
-from types import FunctionType, MappingProxyType, ModuleType
+from types import FunctionType, MappingProxyType, ModuleType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -32,22 +32,39 @@ _MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identi
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
 _CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$")  #: names of attributes; the last one is Django's
-_VIEWS = (type({}.keys()), type({}.values()), type({}.items()))
+_VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
+_LONG = 100  #: items from which the hash of a container is remembered
+_REMEMBERED_MAX = 1_000
+
+#: Hashes of long containers, by `_pickle_key`. Many steps often get the same table, and pickle reads it much faster.
+_remembered: dict[bytes, bytes] = {}
 
 
 class _Node:
     """A value with its parts, which are scalars or, once they were visited, other nodes."""
 
-    __slots__ = ("hash", "inner", "is_final", "label", "parts", "unvisited", "value")
+    __slots__ = ("hash", "inner", "is_final", "key", "label", "parts", "unvisited", "value")
 
     def __init__(self, value: object, label: str, parts: Iterable[Any]) -> None:
         self.value = value  #: keeps its id from being reused
         self.label = label
         self.parts = list(parts)
+        self.key = _pickle_key(label, self.parts) if len(self.parts) >= _LONG else b""
+        self.hash = _remembered.get(self.key, b"")
+        if self.hash:
+            self.parts = []
         self.unvisited = enumerate(self.parts)
         self.inner: list[tuple[int, _Node]] = []  #: the parts that are nodes, with their positions
-        self.hash = b""
         self.is_final = False  #: stays False if the value leads to a cycle
+
+    def finish(self) -> None:
+        """Compute the hash of a node whose parts are all final."""
+        self.hash = self.hash or self.next_hash()
+        self.is_final = True
+        if self.key:
+            if len(_remembered) >= _REMEMBERED_MAX:
+                _remembered.clear()
+            _remembered[self.key] = self.hash
 
     def next_hash(self) -> bytes:
         parts = self.parts
@@ -103,13 +120,13 @@ class Digest:
             else:
                 path.pop()
                 if not node.inner or all(one.is_final for _, one in node.inner):
-                    node.hash, node.is_final = node.next_hash(), True
+                    node.finish()
                 else:
                     cyclic.append(node)
         return _hash_cycles(cyclic) if cyclic else root.hash
 
     def _node(self, value: Any) -> _Node:
-        kind = type(value)
+        kind: type = type(value)
         if kind is list or kind is tuple or kind in _VIEWS:
             return _Node(value, "list", value)
         if kind is dict or kind is MappingProxyType:
@@ -128,7 +145,7 @@ class Digest:
         return _Node(value, "object", [name])
 
     def _pickled_parts(self, value: Any) -> list[Any]:
-        kind = type(value)
+        kind: type = type(value)
         if kind in copyreg.dispatch_table:
             reduced: Any = copyreg.dispatch_table[kind](value)
         else:
@@ -137,7 +154,7 @@ class Digest:
             return [reduced]
         if _pickles_itself(kind):
             self._samples.setdefault(class_name(kind), value)
-        _, args, state, items, pairs, *_ = *reduced, None, None, None
+        args, state, items, pairs = [*reduced, None, None, None][1:5]
         if isinstance(value, set | frozenset):
             args = [set(value)]
         if items is not None:
@@ -146,6 +163,21 @@ class Digest:
             pairs = list(pairs) if isinstance(value, OrderedDict) else dict(pairs)
         states = state if type(state) is tuple else [state]  # an object with slots has two dicts
         return [items, pairs, len(args), *args, *(_without_caches(kind, one) for one in states)]
+
+
+class _BuiltinPickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        raise pickle.PicklingError
+
+
+def _pickle_key(label: str, parts: list[Any]) -> bytes:
+    """Return a hash that only equal values share, or b"" if a part is not a builtin scalar or container."""
+    hashed = sha256()
+    try:
+        _BuiltinPickler(SimpleNamespace(write=hashed.update)).dump((label, parts, running.working_dir))
+    except (pickle.PicklingError, RecursionError):
+        return b""
+    return hashed.digest()
 
 
 def _known_parts(value: Any) -> list[Any] | None:
