@@ -65,6 +65,14 @@ def test_the_time_ids_and_error_messages_are_the_same_in_a_replay():
     assert len({*ids, on_cluster(tiflow.uuid), tiflow.uuid()}) == 4
 
 
+def test_the_directories_of_worker_processes_are_not_compared():
+    def job():
+        same([Path.cwd(), tiflow.task(os.path.abspath)("data.csv")])
+        replay()
+
+    on_cluster(job)
+
+
 def test_a_value_that_cannot_be_compared_causes_one_warning():
     def buy():
         basket = Basket(["lamp"])

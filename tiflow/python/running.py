@@ -1,5 +1,6 @@
 """Calls a user's function in a worker process."""
 
+import operator
 import os
 import sys
 import threading
@@ -42,7 +43,7 @@ class Process(Protocol):
 
     def leave(self, error: str = "") -> Never:
         """Raise `Leaving`. Whatever the function does next, the task continues in another attempt or, with an error,
-        has failed. If the task was stopped, or the function does not end soon, the process exits instead."""
+        has failed. The process exits instead if the task was stopped, or if the function would handle `Leaving`."""
 
 
 class Attempt(NamedTuple):
@@ -60,6 +61,8 @@ class Attempt(NamedTuple):
     definitions: Mapping[str, object] = {}
     #: in eager mode: collects the functions of steps and children by their name and pickle, so that none is loaded
     functions: dict[tuple[str, tuple[bytes, ...]], Callable[..., Any]] | None = None
+    #: makes the calls of steps in the process of the workflow; eager mode moves them to the thread of the test
+    call: Callable[..., Any] = operator.call
 
 
 class CurrentAttempt(NamedTuple):

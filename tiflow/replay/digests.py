@@ -23,7 +23,7 @@ from types import FunctionType, MappingProxyType, ModuleType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from tiflow.python import running, workflows
+from tiflow.python import workflows
 from tiflow.python.pickling import singletons
 from tiflow.python.runner import Function
 from tiflow.replay.closures import SCALARS, Changeable, bound_values, class_name
@@ -31,6 +31,8 @@ from tiflow.replay.closures import SCALARS, Changeable, bound_values, class_name
 _MARSHAL_VERSION = 2  #: the last one whose output does not depend on the identity of objects
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}\b(?=.{0,200}>)")  #: as in the default `repr`
 _FRAME = re.compile(r'  File ".*", line \d+.*\n(?:    .*\n)*')  #: of a traceback
+#: of any worker process, because a recorded value may name the directory of another one; see `exec.data.layout`
+_WORK_DIR = re.compile(r"(?<![\w./@+-])/[\w./@+-]*?/work/\d+/w\d+\b")
 _CACHE = re.compile(r"_.*cache|_memo$|_hash$|fields_cache$")  #: names of attributes; the last one is Django's
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _LONG = 100  #: items from which the hash of a container is remembered
@@ -174,7 +176,7 @@ def _pickle_key(label: str, parts: list[Any]) -> bytes:
     """Return a hash that only equal values share, or b"" if a part is not a builtin scalar or container."""
     hashed = sha256()
     try:
-        _BuiltinPickler(SimpleNamespace(write=hashed.update)).dump((label, parts, running.working_dir))
+        _BuiltinPickler(SimpleNamespace(write=hashed.update)).dump((label, parts))
     except (pickle.PicklingError, RecursionError):
         return b""
     return hashed.digest()
@@ -267,8 +269,8 @@ def _portable(text: str) -> str:
         text = _ADDRESS.sub("", text)
     if '  File "' in text:
         text = _FRAME.sub("", text)
-    if running.working_dir:
-        text = text.replace(running.working_dir, "")
+    if "/work/" in text:
+        text = _WORK_DIR.sub(".", text)
     return text
 
 

@@ -78,7 +78,7 @@ class Draft(Schema[None]):
         self.attempt_events: list[AttemptEvent] = []
         #: steps of workflows, by uid and number; None: it is deleted
         self.job_steps: dict[tuple[int, int], Step | None] = {}
-        self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
+        self.signals: dict[tuple[int, str], Signal | None] = {}  #: by job uid and token; None: it is deleted
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
         self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
         self.pruned: list[Job] = []  #: jobs that move to the archive
@@ -119,8 +119,10 @@ class Draft(Schema[None]):
         yield from self.orders
 
     def add_event(self, uid: int, event: JobEvent) -> None:
-        """Report an event of a job, which the command must also write. Only the first event of each kind is kept."""
-        self.new_events.setdefault(uid, {}).setdefault(event.kind, event)
+        """Report an event of a job, which the command must also write. Only the first event of each kind is kept,
+        except for warnings."""
+        key = event.detail if event.kind == "warning" else event.kind
+        self.new_events.setdefault(uid, {}).setdefault(key, event)
 
     def log_attempts(self, uid: int, tasks: Iterable[tuple[int, int]], details: AttemptDetails) -> None:
         """Add an event of these ranges of tasks to the attempt log of a job."""

@@ -18,7 +18,7 @@ from typing import TypeAlias
 from msgspec import field
 
 from tiflow.sched.state import bitsets
-from tiflow.sched.state.events import JobEvent, RunOutcome, uncompared_warning, unreceived_warning
+from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec import names
 from tiflow.spec.deployed.apps import AppVersion, deployed_work
 from tiflow.spec.limits import LimitSpec, Rate
@@ -81,7 +81,14 @@ JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
         {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.SUCCEEDED, JobState.FAILED}
     ),
     JobState.PAUSED: frozenset(
-        {JobState.WAITING, JobState.RUNNING, JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}
+        {
+            JobState.WAITING,
+            JobState.RUNNING,
+            JobState.CANCELING,
+            JobState.CANCELED,
+            JobState.SUCCEEDED,
+            JobState.FAILED,
+        }
     ),
     JobState.CANCELING: frozenset({JobState.CANCELED, JobState.SUCCEEDED, JobState.FAILED}),
     # a job that has ended changes only when a user retries it
@@ -147,7 +154,7 @@ class Job(Record, frozen=True):
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
     #: uid of the job with whose checkpoints this one starts; 0: none
     from_uid: int = 0
-    #: placements of the job master with a lower id were made before the newest UpdateJob
+    #: placements of the job master with a lower id were made before the newest UpdateJob, or before `cancel_order`
     outdated_below: int = 0
     #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
     #: repeat: they fence messages and checkpoints
@@ -163,6 +170,9 @@ class Job(Record, frozen=True):
     failures_reported: int = 0  #: how often `on_failure` was due, which is a part of the key of that follow-up
     start_at_ms: Millis = 0  #: wall clock; the end of its delay. 0: it had none
     version: str = ""  #: of a call by name: the version of the app in the newest placement
+    #: of a workflow that was canceled without force: the first `Step.order` after that. The job is not closed until
+    #: its function has cleaned up, or `deadline_at_ms` has ended its grace period
+    cancel_order: int = 0
 
     @property
     def follows_app(self) -> bool:
@@ -223,6 +233,7 @@ class Group(Record, frozen=True):
     crash: Crash | None = None  #: the last step during which the job master of a workflow has died
     #: what the job master of a workflow has acquired with its first placement. It holds them until the job has ended
     holds: tuple[Bucket, ...] = ()
+    continues: int = 0  #: the step CONTINUE with which the next round of a workflow begins once no task of it runs
 
     @property
     def waiting(self) -> int:
@@ -670,15 +681,6 @@ def progress(groups: Iterable[Group]) -> Progress:
     return Progress(total, waiting, running, succeeded, failed, canceled, skipped)
 
 
-def job_warnings(job: Job) -> tuple[str, ...]:
-    warnings = []
-    if job.uncompared:
-        warnings.append(uncompared_warning(job.uncompared))
-    if job.unreceived and job.ended_at_ms:
-        warnings.append(unreceived_warning(job.unreceived))
-    return tuple(warnings)
-
-
 def job_state(job: Job, groups: Iterable[Group]) -> JobState:
     """Return the state of a job, which follows from the progress of its groups.
 
@@ -686,6 +688,8 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
         job: The submission.
         groups: All of its groups.
     """
+    if job.cancel_order and not job.closed:
+        return JobState.CANCELING
     if job.takes_groups and not job.paused:  # as below, but without reading up to a thousand groups of a pool
         return _running_or_created(job, groups)
     groups = tuple(groups)
