@@ -149,9 +149,10 @@ function WorkflowSummary({ job }) {
   const [reason] = job.waiting ?? [];
   const awaitsStep = job.explanations?.[0]?.cause === "step";
   const all = html`<a href=${href("jobs", job.id, { tab: "steps" })}>All steps</a>`;
+  const warning = (text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`;
   return html`
     ${job.error && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
-    ${job.warnings?.map((text) => html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(text)}</p></div>`)}
+    ${job.warnings?.map(warning)}
     <${JobStatus} job=${job} />
     ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
     ${reason && !awaitsStep && html`<${Section} title="Why tasks wait"><${Explanation} job=${job} /><//>`}
