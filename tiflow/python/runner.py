@@ -341,10 +341,7 @@ def replay_runner() -> Runner | None:
     if runner is not None:
         return runner
     attempt = running.current()
-    if attempt is None:
-        return None
-    is_in_step = running.callee.get() is not None or threading.current_thread() not in workflow_threads
-    if not (attempt.step and is_in_step):
+    if attempt is not None and (not attempt.step or threading.current_thread() in workflow_threads):
         raise RuntimeError(ONLY_OWN_THREAD)
     return None
 

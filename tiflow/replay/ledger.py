@@ -87,7 +87,7 @@ class Ledger:
         self.callers = Callers()
         self.is_active = True  #: whether the function runs, and none of its steps
         self._caller = os.getpid(), threading.get_ident()
-        self._loop = running_loop()
+        self._began_in_loop = running_loop() is not None  #: as in an async test; then no other loop can run
         self._replay_s = 0.0  #: CPU time that this process has needed to come to the last recorded step
         if not is_first_attempt:
             self.send()
@@ -104,7 +104,7 @@ class Ledger:
             raise RuntimeError(ONLY_OWN_THREAD)
         if not self.is_active:
             raise RuntimeError("only a workflow can wait for its steps; pass the future to the task as an argument")
-        if running_loop() is not self._loop:
+        if not self._began_in_loop and running_loop() is not None:
             raise RuntimeError(NO_EVENT_LOOP)
         if self._process.is_leaving:  # a `finally` block runs only because the workflow must wait
             self._process.leave()
