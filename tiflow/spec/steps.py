@@ -90,21 +90,34 @@ class StepSpec(Record, frozen=True):
     round: Annotated[int, Meta(ge=0, le=1 << 50)] = 0  #: how often the job had continued as new before this step
     #: whether it follows `Canceled`. It must not get the key of a call that was interrupted before it was recorded
     is_cleanup: bool = False
+    generation: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many `Renewal`s include this step
     #: the classes of the arguments whose content is not a part of `digest`
     uncompared: Annotated[tuple[Name, ...], Meta(max_length=UNCOMPARED_MAX)] = ()
     #: of END and CONTINUE: the signal steps that no future has taken, because their waits timed out or lost a race
     unclaimed: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
 
     @property
+    def series(self) -> str:
+        """What the steps have in common that `ordinal` counts."""
+        series = f"{self.kind}/{self.name}"
+        if self.is_cleanup:
+            series = f"cleanup/{series}"
+        if self.round:
+            series = f"{self.round}/{series}"
+        return series
+
+    @property
     def path(self) -> str:
         """What its key depends on. After a restore, the function may wait more or less often before it comes to this
         step, or take another branch, so `number` would be wrong."""
-        path = f"{self.kind}/{self.name}/{self.ordinal}"
-        if self.is_cleanup:
-            path = f"cleanup/{path}"
-        if self.round:
-            path = f"{self.round}/{path}"
+        path = f"{self.series}/{self.ordinal}"
+        if self.generation:
+            path += f"/{self.generation}"
         return path
+
+    def child_id(self, job_key: str) -> str:
+        """Return the default id of the job that this step starts."""
+        return f"{self.name}-{derive_key(job_key, self.path)[:16]}"
 
     @property
     def is_timeout(self) -> bool:
@@ -173,6 +186,22 @@ class Step(Record, frozen=True):
         return self.spec.needs[self.met] if self.outcome is None and self.met < len(self.spec.needs) else 0
 
 
+class Renewal(Record, frozen=True):
+    """Steps with the ordinals [start, stop) that a retry repeats on purpose, so they get new keys."""
+
+    series: str  #: see `StepSpec.series`
+    start: int
+    stop: int
+
+
+class Verdict(Record, frozen=True):
+    """The result of a replay that takes no new step. If all fields are empty, the code can continue the run."""
+
+    difference: str = ""  #: the first recorded step that the code does not take, with both lines
+    error: str = ""  #: the exception with which the function ends before any new step
+    failure: str = ""  #: why the replay could not run
+
+
 class Need(Record, frozen=True):
     """What a change adds to the usage of its project. See `tiflow.sched.state.quota`."""
 
@@ -224,6 +253,15 @@ class StepReply(Record, frozen=True):
     crash: Crash | None = None  #: for the job master, until the step is recorded
     losses: int = 0  #: for the job master: how often it was lost with its executor since its last step began
     cancel_order: int = 0  #: see `Job.cancel_order`
+    renewals: tuple[Renewal, ...] = ()  #: for the job master, with its first steps
+
+
+class RunInput(Record, frozen=True):
+    """What a replay needs besides the code and the steps."""
+
+    key: str
+    items: bytes  #: the block with the only item of the job
+    blobs: tuple[Blob, ...]  #: the large values in that item
 
 
 class StepPage(Record, frozen=True):
@@ -236,3 +274,4 @@ class StepPage(Record, frozen=True):
     states: dict[
         int, tuple[str, int]
     ] = {}  #: `StepInfo.state` and the attempt of those that have not ended, by number
+    input: RunInput | None = None  #: only on request

@@ -98,6 +98,8 @@ class Model:
         self.require(self._effects.setdefault(step.key, name) == name, "two effects have one key", step, name)
         self.require(self._keys.setdefault(name, step.key) == step.key, "an effect has two keys", step, name)
         if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
+            version = self._state().job_of(process.uid).spec.groups[0].work.program.id
+            self.require(process.version == version, "a step runs old code", process, step)
             is_stopping = number in job.ended and job.ended[number].outcome == FUTURE_CANCELED and placement.revoked
             self.require(number not in job.ended or is_stopping, "a recorded step runs again", process, step)
             self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)

@@ -89,7 +89,7 @@ def act(name: str, seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
     process.pause("before the effect")
     for value in _values(inputs):
         process.model.check_value(process, value)
-    value, fails = process.model.effect(process, step, name)
+    value, fails = process.model.effect(process, step, name.partition("#")[0])
     process.pause("after the effect")
     if fails:
         raise Failure(value)
@@ -117,6 +117,14 @@ def interpret(program: list[Any], name: str = "", *inputs: Any) -> Any:
     return run.seen
 
 
+def _effect(name: str, number: int) -> str:
+    """Return the name of an effect, as the version of this process passes it; see `upgrades`."""
+    version = Process.current.version
+    if version and int(version[-1]) <= number:
+        return f"{name}/effect {number}#{version[-1]}"
+    return f"{name}/effect {number}"
+
+
 class _Return(Exception):
     pass
 
@@ -129,7 +137,7 @@ class _Run:
         self._count_from(name)
 
     def _count_from(self, name: str) -> None:
-        self._effects = (f"{name}/effect {number}" for number in itertools.count())
+        self._effects = (_effect(name, number) for number in itertools.count())
         self._children = (f"{name}/child {number}" for number in itertools.count())
 
     def see(self, what: Any) -> None:

@@ -1,0 +1,39 @@
+"""Checks whether a function fits recorded steps, by a replay that takes no new step. Decision 76 has the reasons."""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Never
+
+from tiflow.python.running import Process
+from tiflow.replay.ledger import Ledger, difference
+from tiflow.spec.steps import END, Step, StepReply, StepSpec, Verdict
+
+
+class CheckLedger(Ledger):
+    """Treats each step that is not recorded as if it had begun, so the replay never runs it. The check is over when
+    the function ends, or waits for a step that has no outcome. Then it reports the verdict, and leaves."""
+
+    def __init__(self, process: Process, steps: Iterable[Step], report: Callable[[Verdict], object]) -> None:
+        super().__init__(process, is_first_attempt=True)
+        self._report = report
+        kept = [step for step in steps if step.spec.kind != END]
+        self._take(StepReply(tuple(sorted(kept, key=lambda step: step.order))))
+        self._last = max(self.steps, default=0)
+
+    def next(self, *args: Any, **kwargs: Any) -> StepSpec:
+        spec = super().next(*args, **kwargs)
+        if spec.number > self._last and spec.kind != END:
+            self.conclude(Verdict())
+        self.steps.setdefault(spec.number, Step(spec, 0, 0, 0))
+        return spec
+
+    def send(self, **fields: Any) -> Never:
+        self.check_complete(f"a wait for an earlier step at {self.callers.note()}")
+        self.conclude(Verdict())
+
+    def diverge(self, recorded: Step, instead: str) -> None:
+        self.conclude(Verdict(difference(recorded.spec, instead)))
+
+    def conclude(self, verdict: Verdict) -> Never:
+        if not self._process.is_leaving:
+            self._report(verdict)
+        self._process.leave()
