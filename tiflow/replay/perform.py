@@ -9,6 +9,7 @@ from tiflow.errors import CallCanceled, TaskFailed, TaskStopped
 from tiflow.python import calls, progress, running, workflows
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.python.running import Attempt, CurrentAttempt, Process
+from tiflow.python.scheduled import scheduled_at
 from tiflow.replay import data
 from tiflow.replay.plain_calls import ChangeCheck
 from tiflow.spec.failures import is_retried
@@ -43,7 +44,7 @@ def perform(
     key = derive_key(attempt.job_key, path)
     outer, variables = running.current(), task_variables()
     job_id, index = variables.get("TIFLOW_JOB_ID", ""), int(variables.get("TIFLOW_INDEX", "0"))
-    running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index))
+    running.set_current(CurrentAttempt(job_id, attempt_number, key, attempt.fence, number, index, scheduled_at()))
     try:
         args, kwargs, owned = workflows.load(pickled, lambda one: value_of(by_number[one], store))
         check = None if owned is None else ChangeCheck(function, args, kwargs, owned)

@@ -50,6 +50,7 @@ from tiflow.sched.state.commands import (
     SetLimit,
     SetProject,
     StartWorkers,
+    StopBackfill,
     StopWorkers,
     SubmitJob,
     TaskEvents,
@@ -168,6 +169,7 @@ _ENDING = {
     RevokeCertificates,
     RevokeToken,
     SetHold,  # to move the cluster to larger disks
+    StopBackfill,
     StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }
