@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from tiflow.sdk.current import current
     from tiflow.sdk.task import Task, task
     from tiflow.sdk.waiting import as_completed, gather, wait
-    from tiflow.sdk.workflow import Workflow, continue_as_new, signal, sleep, timer, workflow
+    from tiflow.sdk.workflow import Workflow, continue_as_new, now, signal, sleep, timer, uuid, workflow
     from tiflow.spec.job_file import load_job
     from tiflow.spec.limit_option import Limit
 
@@ -63,11 +63,13 @@ __all__ = [
     "current",
     "gather",
     "load_job",
+    "now",
     "put",
     "signal",
     "sleep",
     "task",
     "timer",
+    "uuid",
     "wait",
     "workflow",
 ]
@@ -92,12 +94,14 @@ _MODULES = {
     "current": "tiflow.sdk.current",
     "gather": "tiflow.sdk.waiting",
     "load_job": "tiflow.spec.job_file",
+    "now": "tiflow.sdk.workflow",
     "put": "tiflow.client.connect",
     "signal": "tiflow.sdk.workflow",
     "sleep": "tiflow.sdk.workflow",
     "timer": "tiflow.sdk.workflow",
     "continue_as_new": "tiflow.sdk.workflow",
     "task": "tiflow.sdk.task",
+    "uuid": "tiflow.sdk.workflow",
     "wait": "tiflow.sdk.waiting",
     "workflow": "tiflow.sdk.workflow",
 }

@@ -4,6 +4,7 @@ A step is something that the function of a job does once: a call of a task, anot
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
+from collections.abc import Sequence
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
@@ -27,9 +28,10 @@ END: Final = "end"  #: the outcome of the function, unless the result of its tas
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
 TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
 FORCE: Final = "force"  #: the name of a CANCEL that also stops a running call
-# The next five are a part of the format: they also apply when a log or a snapshot is read.
+# The next six are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
+UNCOMPARED_MAX = 16
 DATA_BYTES_MAX = 64 << 10
 ERROR_CHARS_MAX = 1_000
 WAIT_MS_MAX = 3_650 * 24 * 3_600_000
@@ -50,6 +52,27 @@ def check_signal_name(name: object) -> None:
         raise InvalidArgument(f"name = {name!r:.80}: must be a text of 1 to {NAME_CHARS_MAX} printable characters")
 
 
+def signal_token(name: str, key: object) -> str:
+    """Return the token of a signal that has an idempotency key. Raises InvalidArgument."""
+    if not (isinstance(key, str) and key and key.isprintable()):
+        raise InvalidArgument(f"key = {key!r:.80}: must be a text of one or more printable characters")
+    return derive_key("signal", name, key)
+
+
+def workflow_warnings(uncompared: Sequence[str] = (), unreceived: Sequence[tuple[str, int]] = ()) -> tuple[str, ...]:
+    """Describe the classes that a replay cannot compare, and the names and numbers of the signals that were left."""
+    warnings = []
+    if uncompared:
+        warnings.append(
+            f"a replay cannot check that steps get the same {', '.join(uncompared)} again; pass data to steps as "
+            "arguments instead of in closures or bound methods, and convert such arguments to plain values"
+        )
+    if unreceived:
+        listed = ", ".join(f"{name} ({count})" for name, count in unreceived)
+        warnings.append(f"the workflow ended without receiving these signals: {listed}")
+    return tuple(warnings)
+
+
 class StepSpec(Record, frozen=True):
     """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
 
@@ -58,10 +81,9 @@ class StepSpec(Record, frozen=True):
         str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{START}|{CANCEL}|{CANCELED}|{CONTINUE}|{END})$")
     ]
     name: Name = ""  #: of the task, the job or the signal
-    digest: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: of the arguments
+    digest: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  #: of the arguments
     line: Name = ""  #: FILE:LINE of the function that has begun it
-    #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all.
-    #: Of CONTINUE: the steps whose signals the function has not received
+    #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep
     ordinal: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many earlier steps have the same `kind` and `name`
@@ -69,6 +91,10 @@ class StepSpec(Record, frozen=True):
     #: whether it follows `Canceled`. It must not get the key of a call that was interrupted before it was recorded
     is_cleanup: bool = False
     generation: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  #: how many `Renewal`s include this step
+    #: the classes of the arguments whose content is not a part of `digest`
+    uncompared: Annotated[tuple[Name, ...], Meta(max_length=UNCOMPARED_MAX)] = ()
+    #: of END and CONTINUE: the signal steps that no future has taken, because their waits timed out or lost a race
+    unclaimed: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
 
     @property
     def series(self) -> str:

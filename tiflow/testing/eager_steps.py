@@ -6,7 +6,7 @@ functions that take other steps each time, and keeps the total work linear in th
 """
 
 import pickle
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -40,6 +40,7 @@ from tiflow.spec.steps import (
     StepReply,
     StepRequest,
     StepSpec,
+    workflow_warnings,
 )
 from tiflow.testing.eager_calls import EagerCall, as_attempt, attempt_variables, failure, may_retry
 from tiflow.testing.eager_stack import Stack
@@ -108,6 +109,7 @@ class EagerWorkflow:
     ) -> None:
         self.outcome: Outcome | None = None
         self.is_replaying = False
+        self.signal_tokens: set[str] = set()
         self._spec, self._key, self._function, self._item = spec, key, function, item
         self._store, self._masters = store, masters
         self._steps: dict[int, Step] = {}
@@ -141,9 +143,21 @@ class EagerWorkflow:
                 self.is_replaying = self.is_leaving = False
         return has_run
 
-    def signal(self, name: str, data: bytes) -> None:
+    def signal(self, name: str, data: bytes, token: str) -> None:
+        self.signal_tokens.add(token)
         self._arrivals += 1
         self._signals[name].append((self._arrivals, Outcome(data)))
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return `JobInfo.warnings`."""
+        specs = [step.spec for step in self._steps.values()]
+        classes = sorted({name for spec in specs for name in spec.uncompared})
+        signals = Counter[str]()
+        if self.outcome is not None:
+            unclaimed = (self._steps[number] for spec in specs for number in spec.unclaimed)
+            signals.update(step.spec.name for step in unclaimed if step.arrival)
+            signals.update(name for name, queue in self._signals.items() for _ in queue)
+        return workflow_warnings(classes, signals.most_common())
 
     def awaited_signals(self) -> list[str]:
         return [self._steps[number].spec.name for number in self._open if self._steps[number].spec.kind == SIGNAL]
@@ -272,7 +286,7 @@ class EagerWorkflow:
         if spec.kind == CANCEL:
             self._cancel_step(spec.needs[0])
         elif spec.kind == CONTINUE:
-            self._end_round(spec.needs)
+            self._end_round(spec.unclaimed)
             spec = spec.for_next_round()
         elif spec.kind == END and outcome == JOB_CANCELED:
             self.outcome, self._is_outdated = outcome, True

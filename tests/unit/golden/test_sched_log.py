@@ -750,6 +750,7 @@ class Recorder:
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
         calls = [replace(one, ordinal=one.number - 1) for one in calls]
+        calls[1] = replace(calls[1], uncompared=("Handle",))
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
             RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),
@@ -830,7 +831,7 @@ class Recorder:
             RecordSteps(own, begin=(StepSpec(3, CANCEL, FORCE, needs=(2,)),)),
             RecordSteps(own, begin=(StepSpec(4, SIGNAL, "go"),)),
             SendSignal("loop", uid, "one", "go", b"\x01"),
-            RecordSteps(own, begin=(StepSpec(5, CONTINUE, needs=(4,)),), outcome=Outcome(b"arguments")),
+            RecordSteps(own, begin=(StepSpec(5, CONTINUE, unclaimed=(4,)),), outcome=Outcome(b"arguments")),
             TaskEvents(*on, (TaskEvent(own, 0, 1, "released"),)),
             CancelJob("loop"),
             PlaceTasks((Place(uid, "master", 0, 1, 2, *on),)),

@@ -15,7 +15,7 @@ from tiflow.sched.state.attempt_log import steps_of
 from tiflow.sched.state.model import AttemptLog, Executor, Group, Job, JobState, ResultRow, job_state
 from tiflow.sched.state.tables import Tables
 from tiflow.spec.model import Millis
-from tiflow.spec.steps import Step
+from tiflow.spec.steps import Step, workflow_warnings
 from tiflow.views.records import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
 
 UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
@@ -56,6 +56,7 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
         version=job.version,
         start_at_ms=job.start_at_ms or None,
         unique=job.spec.unique,
+        warnings=workflow_warnings(job.uncompared, job.unreceived if job.ended_at_ms else ()),
     )
 
 
