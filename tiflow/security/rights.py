@@ -113,6 +113,7 @@ RIGHTS: Final = {
     "POST /api/v1/jobs/{id}/pause": _SUBMIT,
     "POST /api/v1/jobs/{id}/resume": _SUBMIT,
     "POST /api/v1/jobs/{id}/retry": _SUBMIT,
+    "POST /api/v1/jobs/{id}/upgrade": _SUBMIT,
     "POST /api/v1/jobs/{id}/clone": _SUBMIT,
     "POST /api/v1/jobs/{id}/signal": _SUBMIT,
     "GET /api/v1/jobs/{id}/steps": _VIEW,

@@ -119,7 +119,10 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
         with suppress(Leaving):
             check_job(process, attempt, function, item, store, CheckLedger(process, steps, process.verdicts.append))
 
-    process.stack = Stack(lambda: as_attempt(attempt_variables(recording.id, key, 0, 1), attempt.spec, check))
+    variables = attempt_variables(recording.id, key, 0, 1)
+    if scheduled := recording.input.scheduled:
+        variables |= {"TIFLOW_SCHEDULED_AT": scheduled.local, "TIFLOW_SCHEDULED_ZONE": scheduled.timezone}
+    process.stack = Stack(lambda: as_attempt(variables, attempt.spec, check))
     process.stack.run()
     verdict = process.verdicts[0]
     if verdict.difference:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import pytest
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
+from tiflow import testing
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.types import Deployment
 
@@ -258,6 +260,8 @@ def test_a_day_of_a_backfill_fails_and_is_retried_with_a_fix(cluster: Cluster, t
     cluster.cli("job", "retry", failed, check=True)
 
     assert client.job(failed).result() == ["2025-10-12", "2025-10-12T00:30:00+02:00 Europe/Berlin"]
+    local = runpy.run_path(str(tmp_path / "app" / "tasks.py"), run_name="tasks")
+    testing.replay(local["nightly"], client.job(failed))
     days = sorted(day for day in log.read_text().split() if day.startswith("2025-10"))
     assert days == [f"2025-10-{day:02}" for day in range(1, 31)]
     shown = cluster.cli("schedule", "get", "etl.nightly").stdout
