@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Never, Protocol, Self, TypeAlias
 from tiflow.base.values import duration_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import running
-from tiflow.python.scheduled import has_scheduled_default, with_scheduled
+from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Millis
 from tiflow.spec.options import CALL_KINDS, SCHEDULE_KINDS
@@ -102,8 +102,7 @@ class Function:
             return replacements[self._origin](*args, **kwargs)
         if isinstance(self.function, str):
             return pkgutil.resolve_name(self.function)(*args, **kwargs)
-        if has_scheduled_default(self.function):
-            kwargs = with_scheduled(self.function, args, kwargs)
+        kwargs = with_scheduled(self.function, args, kwargs)
         return self.function(*args, **kwargs)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -8,11 +8,12 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from contextvars import Context, ContextVar, copy_context
 from datetime import datetime
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.python import django_connections, progress
 from tiflow.python.exiting import exit_process
+from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.model import Attachment, GroupSpec, Packages, Python
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
@@ -202,6 +203,8 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     exits when it leaves the function.
     """
     callee.set(function)
+    if type(function) is FunctionType:  # a task that cannot be imported arrives without its decorator
+        kwargs = with_scheduled(function, args, kwargs)
     pid = os.getpid()
     try:
         if _has_django():
@@ -229,6 +232,8 @@ def run(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 async def run_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Like `run`, for a call that shares the running event loop with other calls."""
     callee.set(function)
+    if type(function) is FunctionType:  # a task that cannot be imported arrives without its decorator
+        kwargs = with_scheduled(function, args, kwargs)
     pid = os.getpid()
     value = function(*args, **kwargs)
     if hasattr(value, "__await__"):

@@ -45,10 +45,12 @@ def scheduled_at() -> datetime | None:
         return time
 
 
-def has_scheduled_default(function: Callable[..., Any]) -> bool:
+def _has_scheduled_default(function: Callable[..., Any]) -> bool:
     """This runs for each call of a task, so it avoids `inspect.signature`, which is slow."""
-    inner = inspect.unwrap(function)
-    if not inspect.isfunction(inner):
+    inner = function
+    if hasattr(inner, "__wrapped__"):
+        inner = inspect.unwrap(inner)
+    if not inspect.isfunction(inner) or not (inner.__defaults__ or inner.__kwdefaults__):
         return False
     defaults = [*(inner.__defaults__ or ()), *(inner.__kwdefaults__ or {}).values()]
     return any(default is SCHEDULED for default in defaults)
@@ -56,6 +58,8 @@ def has_scheduled_default(function: Callable[..., Any]) -> bool:
 
 def with_scheduled(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments of a call, with the scheduled time for the parameters that still need it."""
+    if not _has_scheduled_default(function):
+        return kwargs
     signature = inspect.signature(function)
     given = signature.bind_partial(*args, **kwargs).arguments
     lacking = [one for one in signature.parameters.values() if one.default is SCHEDULED and one.name not in given]
