@@ -80,7 +80,7 @@ def run_job(
             else:
                 replay.record_end(lambda: store.failure(raised))
             raise CallFailed(raised, final=True) from None
-        if item.is_child:  # its parent takes the outcome from this step
+        if item.is_child or replay.unclaimed_signals():  # a parent takes the outcome from this step
             replay.record_end(lambda: store.success(result))
         return result
     except running.Leaving as leaving:

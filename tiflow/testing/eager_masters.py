@@ -102,6 +102,7 @@ class EagerJob:
             id=spec.id,
             uid=self.uid,
             state=self.state,
+            warnings=self.workflow.warnings() if self.workflow else (),
             type="workflow" if spec.durable else "python",
             project=spec.project,
             groups=(GroupProgress(group.name, len(states), *counts),),
@@ -330,9 +331,11 @@ class EagerMasters:
             job.end("canceled", self.now_ms)
 
     def _signal(self, job: EagerJob, request: api.SendSignal) -> None:
+        if job.workflow is not None and request.token in job.workflow.signal_tokens:
+            return
         if job.workflow is None or job.ended_at_ms is not None:
             raise FailedPrecondition(f"job {job.spec.id} is not a workflow, or has ended, so it receives no signals")
-        job.workflow.signal(request.name, request.data)
+        job.workflow.signal(request.name, request.data, request.token)
         self._advance_workflows()
 
 

@@ -193,6 +193,8 @@ class JobInfo(Struct, frozen=True):
     start_at_ms: Millis | None = None  #: end of the `delay` of the job; None if it had none
     unique: str = ""  #: the option `unique` of the job
     repair: Repair | None = None  #: only for workflows, and only from `Job.retry` and `Job.upgrade`
+    #: of a workflow: values that a replay cannot compare, and signals that the ended job has never received
+    warnings: tuple[str, ...] = ()
 
     @property
     def durable(self) -> bool:

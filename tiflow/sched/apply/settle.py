@@ -9,7 +9,7 @@ from tiflow.sched.apply.limits import use_limits
 from tiflow.sched.apply.members import end_with_master
 from tiflow.sched.apply.repairs import end_check
 from tiflow.sched.apply.schedules import end_run
-from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results
+from tiflow.sched.apply.steps import begin_round, end_in_parent, stop_steps, take_results, warn_of_unreceived
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Group, Job, job_state, progress
@@ -51,6 +51,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
         draft.jobs.setdefault(job.id, job)  # a new `mod_revision`, because pausing has become paused
     if not job.takes_groups and not any(group.running or group.waiting for group in groups):
         if not job.ended_at_ms:
+            if job.spec.durable:
+                warn_of_unreceived(draft, job)
             draft.add_event(uid, _end_event(job, groups))
         job = draft.jobs[job.id] = replace(
             draft.jobs.get(job.id, job),

@@ -17,6 +17,7 @@ from tiflow.sched.apply.step_retry import cleanup_step, continue_with_children
 from tiflow.sched.apply.tasks import backoff_ms, revoked_bits
 from tiflow.sched.state.commands import EndTimers, RecordSteps, ResumeJob, SendSignal, SuspendJob, WakeJobs
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
 from tiflow.sched.state.quota import Level, check_quota
 from tiflow.sched.state.step_table import RECORD_BYTES, size_of
@@ -37,9 +38,12 @@ from tiflow.spec.steps import (
     Outcome,
     Step,
     StepSpec,
+    workflow_warnings,
 )
 
 SIGNALS_KEPT = 1_000  #: received signals whose repeats a new round still recognizes; a part of the format
+
+WARNED_NAMES_MAX = 8  #: classes or signals that the warning of a job names
 
 
 def record_steps(draft: Draft, command: RecordSteps) -> None:
@@ -171,7 +175,29 @@ def _has_same_arguments(one: JobSpec, other: JobSpec) -> bool:
 def _add(draft: Draft, uid: int, spec: StepSpec, attempt: int, **fields: int | str) -> Step:
     step = Step(spec, draft.next_order(uid), draft.state.wall_ms, attempt, **fields)  # type: ignore[arg-type]
     draft.write_step(uid, step)
+    if spec.uncompared:
+        _warn_of_uncompared(draft, uid, spec)
     return step
+
+
+def _warn_of_uncompared(draft: Draft, uid: int, spec: StepSpec) -> None:
+    """Warn once for each class."""
+    job = draft.job(uid)
+    assert job is not None
+    new = tuple(name for name in spec.uncompared if name not in job.uncompared)
+    if new and len(job.uncompared) < WARNED_NAMES_MAX:
+        draft.jobs[job.id] = replace(job, uncompared=(job.uncompared + new)[:WARNED_NAMES_MAX])
+        warning = f"step {spec.number}, {spec.name} at {spec.line}: {workflow_warnings(new)[0]}"
+        draft.add_event(uid, JobEvent("warning", warning))
+
+
+def warn_of_unreceived(draft: Draft, job: Job) -> None:
+    """Report the signals that a workflow leaves behind as it ends."""
+    counts = draft.state.steps.of(job.uid).unreceived(was_stopped=not job.done)
+    signals = tuple(counts.most_common(WARNED_NAMES_MAX))
+    draft.jobs[job.id] = replace(draft.jobs.get(job.id, job), unreceived=signals)
+    for warning in workflow_warnings(unreceived=signals):
+        draft.add_event(job.uid, JobEvent("warning", warning))
 
 
 def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, master_attempt: int) -> None:
@@ -355,7 +381,7 @@ def begin_round(draft: Draft, job: Job) -> Job:
     groups = draft.groups_of(job)
     if any(group.running for group in groups):
         return job
-    _carry_signals(draft, uid, last.spec.needs)
+    _carry_signals(draft, uid, last.spec.unclaimed)
     for number in draft.state.steps.of(uid).steps:
         draft.job_steps[uid, number] = None
     draft.write_step(uid, replace(last, spec=last.spec.for_next_round(), order=draft.next_order(uid)))

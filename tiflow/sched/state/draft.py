@@ -119,8 +119,10 @@ class Draft(Schema[None]):
         yield from self.orders
 
     def add_event(self, uid: int, event: JobEvent) -> None:
-        """Report an event of a job, which the command must also write. Only the first event of each kind is kept."""
-        self.new_events.setdefault(uid, {}).setdefault(event.kind, event)
+        """Report an event of a job, which the command must also write. Only the first event of each kind is kept,
+        except for warnings."""
+        key = event.detail if event.kind == "warning" else event.kind
+        self.new_events.setdefault(uid, {}).setdefault(key, event)
 
     def log_attempts(self, uid: int, tasks: Iterable[tuple[int, int]], details: AttemptDetails) -> None:
         """Add an event of these ranges of tasks to the attempt log of a job."""
